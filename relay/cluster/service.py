@@ -27,7 +27,8 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.cluster.feature_level import FEATURE, FeatureLevel, level_of
+from relay.cluster.clock import ClusterClock
+from relay.cluster.feature_level import FEATURE, LEVEL_1, FeatureLevel, level_of
 from relay.cluster.identity import NodeIdentity
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import (
@@ -44,7 +45,7 @@ from relay.cluster.links.handshake import (
     LinkRefused,
 )
 from relay.cluster.links.transport import AcceptFactory, LinkOptions
-from relay.cluster.membership.dynamic_members import DynamicMembers
+from relay.cluster.membership.dynamic_members import FIRST, DynamicMembers
 from relay.cluster.membership.join_tokens import read_token, ticket_of
 from relay.cluster.membership.peer_finder import DialBackTransport
 from relay.cluster.membership.removed_nodes import RemovedNodes
@@ -61,7 +62,7 @@ from relay.util.iteration_end import at_turn_end
 log = Logger()
 
 MEMBERS_POLL_S: Final = 1.0
-"""The interval between checks for removed nodes."""
+"""The interval between checks for removed nodes, and between comparisons of the clocks."""
 
 
 @attrs.frozen
@@ -105,6 +106,7 @@ class ClusterService(Service):
         on_refused: Ends the process with a message, if the configuration, data directory or peers forbid the start.
         on_started: Called once the Raft groups are running.
         registries: The discovery mechanisms configured in ``config.find``.
+        clock: Receives the readings of the other nodes' clocks.
     """
 
     def __init__(
@@ -121,6 +123,7 @@ class ClusterService(Service):
         on_started: Callable[[MultiRaft], object] | None = None,
         messages: MessageOptions,
         registries: Sequence[IRegistry] = (),
+        clock: ClusterClock | None = None,
     ) -> None:
         self.config = config
         self.identity = identity
@@ -129,6 +132,8 @@ class ClusterService(Service):
         self.level.on_raised.append(self._level_raised)
         self.groups: MultiRaft | None = None
         self.founders = tuple(sorted(peer.node for peer in config.peers if peer.voter))
+        self.clock = clock or ClusterClock(identity.node, time.time, time.monotonic)
+        self.clock.compare(self.founders)
         self.kept = kept
         self._machines = machines
         self._reactor = reactor
@@ -151,7 +156,7 @@ class ClusterService(Service):
         self.message_links = self._links(MESSAGES, links)
         self.transport.also(self.message_links)
         self.dynamic_members = DynamicMembers(
-            config, self.transport, self.message_links, self._random.random, time.time, self.refuse
+            config, self.transport, self.message_links, self._random.random, self.clock.now, self.refuse
         )
 
     def _links(self, purpose: int, options: LinkOptions) -> DialBackTransport:
@@ -265,14 +270,17 @@ class ClusterService(Service):
             random_below=self._random.randrange,
             options=group_options(self.config),
             on_fatal=self._on_fatal,
+            level=self.level,
         )
+        groups.inbound.on_clock = self.clock.heard
         for number, machine in self._machines.items():
             groups.add(number, machine, voters=self.founders)
         self.groups = groups
-        self._poller = LoopingCall(RemovedNodes(identity.node, groups.replicas, self.transport, identity.founders).look)
+        removed = RemovedNodes(identity.node, groups.replicas, self.transport, identity.founders)
+        self._poller = LoopingCall(self._poll, groups, removed)
         self._poller.clock = self._reactor
         polling = self._poller.start(MEMBERS_POLL_S)  # the first call runs before anything is applied
-        polling.addErrback(lambda failure: log.failure("looking for nodes that were removed", failure))
+        polling.addErrback(lambda failure: log.failure("checking the members and their clocks failed", failure))
         self.kept.start()
         groups.start()
         self.transport.use(groups)
@@ -283,6 +291,16 @@ class ClusterService(Service):
         )  # fmt: skip
         if self._on_started is not None:
             self._on_started(groups)
+
+    def _poll(self, groups: MultiRaft, removed: RemovedNodes) -> None:
+        removed.look()
+        self._compare_clocks()
+        if self.level.allows(LEVEL_1):
+            groups.turn.out.send_clock(max(0, int(self.clock.system_s() * 1000)))
+
+    def _compare_clocks(self) -> None:
+        voters = () if self.groups is None else self.groups.groups[FIRST].status().voters
+        self.clock.compare(voters or self.founders)
 
     def refuse(self, why: str) -> None:
         """Log ``why`` and shut the node down."""
@@ -299,6 +317,7 @@ class ClusterService(Service):
     def _level_raised(self) -> None:
         """Record the new level, and end the links with nodes that do not support it."""
         self.identity.use_level(self.level.active)
+        self._compare_clocks()  # a node that has just joined now knows the voters
         log.info("the cluster now uses feature level {active}; older nodes cannot join", active=self.level.active)
         dialled = [each.link for links in (self.transport, self.message_links) for each in links.dialers.values()]
         for link in (*self.transport.incoming, *filter(None, dialled)):
@@ -320,7 +339,7 @@ class ClusterService(Service):
             own or str(self._port_number()),
             identity.founders,
             self._random_bytes(NONCE_BYTES),
-            features=tuple(self.features) if ticket is None else (*self.features, ticket.feature),
+            features=(*self.features, self.clock.feature, *(() if ticket is None else (ticket.feature,))),
         )
 
     def _secret_for(self, hello: Hello) -> bytes:
@@ -340,6 +359,7 @@ class ClusterService(Service):
         return (REFUSED_INCARNATION, reason) if reason else refused
 
     def _handshake_done(self, hello: Hello) -> None:
+        self.clock.met(hello.node, hello.features)
         if hello.node in MEMBERS:
             self.dynamic_members.met(hello)
             return  # a member never returns with the same ID

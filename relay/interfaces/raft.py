@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zope.interface import Attribute, Interface
@@ -65,18 +65,39 @@ class IFileBackedStateMachine(IStateMachine):
 
     It tracks which entries it has applied, and skips them if they are replayed after a restart. A snapshot may
     therefore safely include entries that are newer than the snapshot's own log index.
+
+    The file is the only local copy of the state. ``snapshot`` yields just a reference to it, and other nodes are sent
+    the result of ``export``.
     """
 
-    size_bytes: int = Attribute("Approximate snapshot size. No snapshot is taken until the log has grown by this much.")
+    size_bytes: int = Attribute("The approximate size of the file.")
+    needed_index: int = Attribute(
+        "0 while the state is sound. Otherwise it must be replaced by a copy that covers at least this index."
+    )
 
     def settle(done: Callable[[], object]) -> None:
-        """Call ``done`` once all entries applied so far are in the file, so that ``copy`` would include them."""
+        """Call ``done`` once all entries applied so far are in the file."""
 
     def takes(again: Callable[[], object]) -> bool:
         """Return whether ``apply`` may be called now. If the disk is backlogged, call ``again`` once it catches up."""
 
-    def copy() -> None:
-        """Copy the state for the next call to ``snapshot``. This runs in a worker thread, so it may block."""
+    def sync() -> None:
+        """Make the file durable for the next call to ``snapshot``. This runs in a worker thread, so it may block."""
+
+    def export(index: int, level: int) -> Generator[bytes, None, None]:
+        """Yield a verified copy of the state, which covers the entries up to ``index``. This runs in a worker thread.
+
+        Nodes of the feature level ``level`` must be able to use it.
+        """
+
+    def receive() -> Any:
+        """Return an object that stores another node's copy, in a worker thread.
+
+        It has the methods ``write(chunk)``, ``abort()`` and ``commit()``, which returns the chunk for ``restore``.
+        """
+
+    def diverged(why: str) -> None:
+        """Stop using the state, because it was built from entries that the cluster has since replaced."""
 
 
 class IRaftGroup(Interface):

@@ -18,6 +18,9 @@
     pause     ["pause", realm, queue, paused]
     sessions  ["sessions", holder, [frame…], [[number, owner, first, parts, [[position, frame index]…], done, …]…]]
     adopt     ["adopt", old holder, holder, [number…]]           take over the stored sessions of a lost node
+    time      ["time", now_ms]             advance the time by which replicas delete expired data
+    audit     ["audit", now_ms]            the same, and each replica computes the digest of its state
+    digest    ["digest", node, index, digest]          a replica's result for the audit at ``index``
 
 ``life`` is a random ID for an unbroken run of proposals from one node, and ``number`` counts the commands of that run
 from 1. A command is applied only if it is the next in its run. It is therefore applied once and in order, however often
@@ -252,11 +255,34 @@ class AdoptSessions(msgspec.Struct, array_like=True, tag="adopt"):
     numbers: list[Whole]
 
 
+class AdvanceTime(msgspec.Struct, array_like=True, tag="time"):
+    """Set the time by which the replicas delete expired data. It needs feature level 1."""
+
+    now_ms: Whole
+
+
+class Audit(msgspec.Struct, array_like=True, tag="audit"):
+    """Set the time like ``AdvanceTime``, and make each replica compute its digest. It needs feature level 1."""
+
+    now_ms: Whole
+
+
+class ReportDigest(msgspec.Struct, array_like=True, tag="digest"):
+    """Announce the digest that ``node`` computed for the ``Audit`` at ``index``. It needs feature level 1."""
+
+    node: Whole
+    index: Whole
+    digest: bytes
+
+
 Operation = (
     Appends
     | PurgeChannel
     | DropIdleChannels
     | ForgetKeys
+    | AdvanceTime
+    | Audit
+    | ReportDigest
     | Import
     | ImportRecords
     | Puts

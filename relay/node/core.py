@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay.admin.dispatcher import AdminDispatcher
 from relay.app import Application
+from relay.cluster.clock import ClusterClock
 from relay.config import Config
 from relay.config.types import WHOLE_MAX
 from relay.core.channels.histories import HistoryManager
@@ -40,6 +41,7 @@ from relay.node.storage import StorageService
 from relay.protocols.listener_context import ListenerContext
 from relay.util.atomic_write import atomic_write, sync_parents
 from relay.util.iteration_end import at_turn_end
+from relay.util.monotonic_clock import awake_or_asleep
 from relay.util.version import release
 
 if TYPE_CHECKING:
@@ -73,7 +75,10 @@ class CoreService(NodeService):
         self.plugins = load_plugins(config.handlers)
         self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins)
         self.flusher = Flusher(at_turn_end(reactor), reactor.seconds)
-        hub = self.hub = Hub(config, reactor, self.flusher, self.hooks, time.time, node.collaborators)
+        section = config.cluster if node.owns_data else None
+        self.cluster_clock = None if section is None else ClusterClock(section.node, time.time, awake_or_asleep)
+        wall = time.time if self.cluster_clock is None else self.cluster_clock.now
+        hub = self.hub = Hub(config, reactor, self.flusher, self.hooks, wall, node.collaborators)
         worker = 0 if node.place is None else node.place.number
         owner = bytes.fromhex(self.node_id) + worker.to_bytes(1, "big") + os.urandom(INCARNATION_BYTES)
         prefix = self.prefix = base64.urlsafe_b64encode(owner).decode()

@@ -14,6 +14,10 @@ The first byte is the frame's kind. One frame can carry messages for many Raft g
                    at ``(index, term)``. The first chunk carries the MsgSnap. ``data`` may be empty.
     7  CHUNK_BACK  ``[group, index, term, number, accepted]``: the response to a chunk.
     8  SAID        A best-effort broadcast outside any group, used for heartbeat elections.
+    9  REBUILD     ``[group, index, forked]``: requests a snapshot that covers ``index``, to replace a damaged replica.
+    10 CLOCK       The sender's Unix time in milliseconds, as a MessagePack integer.
+
+Kinds 9 and 10 need feature level 1.
 
 Decoding is strict: every decoder raises :class:`RemoteProtocolError` for malformed input. The link's frame size limit
 bounds all lengths.
@@ -40,6 +44,8 @@ PLACED: Final = 5
 CHUNK: Final = 6
 CHUNK_BACK: Final = 7
 SAID: Final = 8
+REBUILD: Final = 9
+CLOCK: Final = 10
 
 URGENT: Final = 0
 BULK: Final = 1
@@ -114,6 +120,14 @@ class SnapshotChunkResponse(msgspec.Struct, array_like=True, forbid_unknown_fiel
     accepted: bool
 
 
+class RebuildRequest(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+    """Requests a snapshot. ``forked`` means that it must replace the sender's log too."""
+
+    group: GroupNumber
+    index: Number
+    forked: bool
+
+
 _encode = msgspec.msgpack.Encoder().encode
 _BEATS: Final = msgspec.msgpack.Decoder(list[Heartbeat])
 _BEATS_BACK: Final = msgspec.msgpack.Decoder(list[HeartbeatResponse])
@@ -121,7 +135,9 @@ _PROPOSE: Final = msgspec.msgpack.Decoder(Propose)
 _PLACED: Final = msgspec.msgpack.Decoder(ProposeResponse)
 _CHUNK: Final = msgspec.msgpack.Decoder(SnapshotChunk)
 _CHUNK_BACK: Final = msgspec.msgpack.Decoder(SnapshotChunkResponse)
-_KIND_BYTES: Final = tuple(bytes([kind]) for kind in range(SAID + 1))
+_REBUILD: Final = msgspec.msgpack.Decoder(RebuildRequest)
+_CLOCK: Final[msgspec.msgpack.Decoder[int]] = msgspec.msgpack.Decoder(Annotated[int, Meta(ge=0, le=1 << 53)])
+_KIND_BYTES: Final = tuple(bytes([kind]) for kind in range(CLOCK + 1))
 
 T = TypeVar("T")
 
@@ -163,6 +179,22 @@ def encode_chunk_back(frame: SnapshotChunkResponse) -> bytes:
 def encode_said(data: bytes) -> bytes:
     """Encode a best-effort broadcast."""
     return _KIND_BYTES[SAID] + data
+
+
+def encode_rebuild(frame: RebuildRequest) -> bytes:
+    return _KIND_BYTES[REBUILD] + _encode(frame)
+
+
+def encode_clock(now_ms: int) -> bytes:
+    return _KIND_BYTES[CLOCK] + _encode(now_ms)
+
+
+def decode_rebuild(frame: bytes) -> RebuildRequest:
+    return _decoded(_REBUILD, frame)
+
+
+def decode_clock(frame: bytes) -> int:
+    return _decoded(_CLOCK, frame)
 
 
 def decode_beats(frame: bytes) -> list[Heartbeat]:

@@ -11,7 +11,7 @@ from relay.cluster.multiraft.replica import Replica
 from relay.cluster.multiraft.requests import Done
 from relay.cluster.multiraft.snapshots.manager import GroupSnapshots
 from relay.cluster.raft.errors import ProposalDropped
-from relay.cluster.raft.tracker import PROGRESS_NAMES, REPLICATE
+from relay.cluster.raft.tracker import PROGRESS_NAMES, REPLICATE, SNAPSHOT
 from relay.cluster.raft.types import ADD_LEARNER_NODE, ADD_NODE, LEADER, NONE, REMOVE_NODE, ROLE_NAMES, ConfChange
 from relay.config.cluster import MEMBERS
 from relay.errors import BadBody, Conflict, Full, RelayError, Unavailable
@@ -85,6 +85,11 @@ class RaftGroup:
     def applied(self) -> int:
         """The index of the last entry applied to the state machine."""
         return self._replica.applier.index
+
+    @property
+    def log_allowance_bytes(self) -> int:
+        """The size of the log that this group keeps for members that fall behind: two snapshot intervals."""
+        return 2 * self._snapshots.taking.interval_bytes()
 
     def propose(self, data: bytes, done: Done) -> None:
         """Propose ``data``, and call ``done`` once it has been committed and applied locally."""
@@ -193,8 +198,13 @@ class RaftGroup:
         elif raft.role == LEADER and (
             pr.state != REPLICATE or not pr.recent_active or lacking > replica.host.options.catch_up_entries_max
         ):
-            error = Conflict(f"node {node} has not caught up: it lacks {lacking} entries", temporary=True)
-            self._complete(done, error)
+            if pr.state == SNAPSHOT:
+                why = "it is still receiving a snapshot"
+            elif lacking > replica.host.options.catch_up_entries_max:
+                why = f"it lacks {lacking} entries"
+            else:
+                why = "it has not responded to the leader recently"
+            self._complete(done, Conflict(f"node {node} has not caught up: {why}; try again later", temporary=True))
         else:
             self._change(ConfChange(ADD_NODE, node), done)
 

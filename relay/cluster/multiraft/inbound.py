@@ -38,9 +38,10 @@ class FrameDispatcher:
     Attributes:
         unknown: The number of messages dropped because their group does not exist here.
         said: Receives broadcasts that belong to no group. It may raise ``RemoteProtocolError``.
+        on_clock: Receives a node's ID and the Unix time in milliseconds that its clock showed.
     """
 
-    __slots__ = ("_host", "_receive", "_replicas", "_snapshots", "said", "unknown")
+    __slots__ = ("_host", "_receive", "_replicas", "_snapshots", "on_clock", "said", "unknown")
 
     def __init__(
         self, host: ReplicaHost, replicas: Mapping[int, Replica], snapshots: Mapping[int, GroupSnapshots]
@@ -49,6 +50,7 @@ class FrameDispatcher:
         self._replicas = replicas
         self._snapshots = snapshots
         self.said: Callable[[bytes], object] | None = None
+        self.on_clock: Callable[[int, int], object] | None = None
         self.unknown = 0
         self._receive = {
             frames.RAFT: self._raft,
@@ -59,6 +61,8 @@ class FrameDispatcher:
             frames.CHUNK: self._chunk,
             frames.CHUNK_BACK: self._chunk_back,
             frames.SAID: self._said,
+            frames.REBUILD: self._rebuild,
+            frames.CLOCK: self._clock,
         }
 
     def receive(self, node: int, frame: bytes) -> None:
@@ -71,6 +75,16 @@ class FrameDispatcher:
     def _said(self, node: int, frame: bytes) -> None:
         if self.said is not None:
             self.said(frame[1:])
+
+    def _clock(self, node: int, frame: bytes) -> None:
+        now_ms = frames.decode_clock(frame)
+        if self.on_clock is not None:
+            self.on_clock(node, now_ms)
+
+    def _rebuild(self, node: int, frame: bytes) -> None:
+        request = frames.decode_rebuild(frame)
+        if self._replica(request.group) is not None:
+            self._snapshots[request.group].rebuilding.requested(node, request)
 
     def _replica(self, group: int) -> Replica | None:
         replica = self._replicas.get(group)

@@ -102,7 +102,7 @@ class LeaderBalancer:
                 (node in self._unwilling, led[node], node)
                 for node, pr in raft.peers
                 if node in raft.configuration.incoming and pr.match == last and self._host.out.linked_to(node)
-                and led[node] < share
+                and led[node] < share and node not in self._replicas[number].copying_to
             ]  # fmt: skip
             if able and raft.lead_transferee == NONE:
                 target = self._given[number] = min(able)[2]

@@ -22,6 +22,7 @@ from collections.abc import Callable
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from zope.interface import implementer
 
+from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.multiraft.batching import ReadyBatcher
 from relay.cluster.multiraft.fast_failover import FastFailover
 from relay.cluster.multiraft.group import RaftGroup
@@ -42,6 +43,7 @@ class MultiRaft:
 
     Args:
         on_fatal: Called when continuing could lose data. It must end the process, or the simulated node.
+        level: The cluster's feature level. By default, everything that this release supports is allowed.
     """
 
     def __init__(
@@ -55,10 +57,12 @@ class MultiRaft:
         random_below: Callable[[int], int],
         options: GroupOptions | None = None,
         on_fatal: Callable[[BaseException], object],
+        level: FeatureLevel | None = None,
     ) -> None:
         self.node = node
         self.options = options or GroupOptions()
         self.turn = ReadyBatcher(node, stores, transport, self.options, at_turn_end, random_below, on_fatal)
+        self.level = self.turn.level = level or FeatureLevel()
         self.replicas = self.turn.replicas
         self.groups: dict[int, RaftGroup] = {}
         self.snapshots: dict[int, GroupSnapshots] = {}
@@ -139,6 +143,9 @@ class MultiRaft:
             if turn.sending or turn.receiving:
                 for snapshots in self.snapshots.values():
                     snapshots.tick()
+            if turn.ticks % self.options.election_ticks == 0:
+                for snapshots in self.snapshots.values():
+                    snapshots.rebuilding.poll()
             if turn.queue.blocked:
                 turn.blocked = not turn.queue.flush()
             if turn.ticks % self.options.election_ticks == 0 and turn.stores.log.disk_full is not None:

@@ -35,6 +35,7 @@ class GroupOptions:
     snapshots_sending_max: int = 4  # concurrent transfers, over all groups
     snapshots_receiving_max: int = 4
     snapshot_ticks: int = 200  # a transfer is aborted after this long without progress
+    rebuild_attempts: int = 4  # requests for a copy before a damaged replica turns to the next node
     frame_bytes_max: int = 512 << 10  # appends batched into one frame; a single append may be larger
     campaign_ms_min: int = 10  # the delay before a fast failover election
     campaign_ms_max: int = 60

@@ -16,15 +16,18 @@ from relay.cluster.links.frames import (
     HeartbeatResponse,
     Propose,
     ProposeResponse,
+    RebuildRequest,
     SnapshotChunk,
     SnapshotChunkResponse,
     encode_beats,
     encode_beats_back,
     encode_chunk,
     encode_chunk_back,
+    encode_clock,
     encode_placed,
     encode_propose,
     encode_raft,
+    encode_rebuild,
     encode_said,
     raft_part,
 )
@@ -161,9 +164,19 @@ class PeerBatches:
         """Send the response to a snapshot chunk."""
         self._transport.send(node, URGENT, encode_chunk_back(frame))
 
+    def send_rebuild(self, node: int, frame: RebuildRequest) -> None:
+        """Request a snapshot for a damaged replica."""
+        self._transport.send(node, URGENT, encode_rebuild(frame))
+
+    def send_clock(self, now_ms: int) -> None:
+        """Broadcast the reading of this node's system clock."""
+        self._broadcast(encode_clock(now_ms))
+
     def say(self, data: bytes) -> None:
         """Broadcast ``data`` to all linked nodes, outside any group."""
-        frame = encode_said(data)
+        self._broadcast(encode_said(data))
+
+    def _broadcast(self, frame: bytes) -> None:
         for node, outbound in self.nodes.items():
             if outbound.linked:
                 self._transport.send(node, URGENT, frame)

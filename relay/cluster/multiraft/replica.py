@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from relay.cluster.links.frames import Heartbeat, HeartbeatResponse, Propose, ProposeResponse
 from relay.cluster.multiraft.applier import Applier
@@ -46,8 +46,12 @@ from relay.cluster.raft.types import (
     LEADER,
     LOCAL_APPEND_THREAD,
     LOCAL_APPLY_THREAD,
+    MSG_APP,
+    MSG_APP_RESP,
     MSG_HEARTBEAT,
     MSG_HEARTBEAT_RESP,
+    MSG_TIMEOUT_NOW,
+    NO_LIMIT,
     NONE,
     Entry,
     HardState,
@@ -56,6 +60,9 @@ from relay.cluster.raft.types import (
 )
 from relay.errors import Unavailable
 from relay.interfaces import IFileBackedStateMachine, IStateMachine
+
+PADDING_MAX: Final = 10_000
+"""The most empty entries that ``pad_log`` appends at once."""
 
 
 class ReplicaHost(Protocol):
@@ -95,11 +102,18 @@ class Replica:
     """The local member of one Raft group.
 
     ``raw`` is the group's Raft core. Code that calls it must then call ``host.mark``, so that its output is processed.
+
+    Attributes:
+        filed: The state machine, if it is stored in a file.
+        forked: Whether a committed entry differs from the leader's. That happens only if a majority has forgotten it,
+            for example because a node was started from an old copy of its data directory.
+        copying_to: The nodes to which a snapshot is being sent.
     """
 
     __slots__ = (
-        "_forwarders", "_idle", "_leader", "_paced", "_restored", "_term", "_voted", "applier", "changes", "host",
-        "machine", "number", "on_log_grown", "on_snapshot_needed", "proposals", "quiet", "raw", "reads",
+        "_forwarders", "_idle", "_leader", "_paced", "_restored", "_term", "_voted", "applier", "changes", "copying_to",
+        "filed", "forked", "host", "machine", "number", "on_log_grown", "on_snapshot_needed", "proposals", "quiet",
+        "raw", "reads",
     )  # fmt: skip
 
     def __init__(self, number: int, host: ReplicaHost, machine: IStateMachine, storage: Storage, applied: int) -> None:
@@ -115,7 +129,11 @@ class Replica:
         self.on_snapshot_needed: Callable[[Message], object] | None = None
         self._idle = 0
         self._paced = None
+        self.filed: IFileBackedStateMachine | None = None
+        self.forked = False
+        self.copying_to: set[int] = set()
         if IFileBackedStateMachine.providedBy(machine):
+            self.filed = machine
             self._paced = ApplyThrottle(machine, self._apply, partial(host.mark, self))
         self._leader = NONE
         self._term = 0
@@ -152,6 +170,8 @@ class Replica:
         """Handle a Raft message from another node."""
         if self.quiet:
             self.wake()
+        if self.filed is not None and self._must_ignore(message, self.filed):
+            return
         try:
             self.raw.step(message)
         except PeerNotFound:
@@ -271,12 +291,43 @@ class Replica:
                 continue  # this node was removed during the write, so its acknowledgement is void
         self.host.mark(self)
 
+    def pad_log(self, index: int) -> None:
+        """If this node leads, append empty entries towards ``index``, so that a snapshot can replace a longer log."""
+        missing = min(index - self.raw.raft.log.last_index, PADDING_MAX)
+        if missing > 0 and self.leads() and not self.host.blocked:
+            self.wake()
+            self._append([b""] * missing)
+            self.host.mark(self)
+
     def leads(self) -> bool:
         """Return whether this node can append proposals: it leads, and is not transferring leadership."""
         raft = self.raw.raft
         return raft.role == LEADER and raft.lead_transferee == NONE
 
     # --- internals ------------------------------------------------------------------------------------------------
+
+    def _must_ignore(self, message: Message, machine: IFileBackedStateMachine) -> bool:
+        """Return whether the Raft core must not see ``message``, because this replica or its sender is unsound."""
+        raft = self.raw.raft
+        if message.type == MSG_APP:
+            if message.index <= raft.log.committed and message.term >= raft.term and self._conflicts(message):
+                self.forked = True
+                machine.diverged(f"its log differs from that of node {message.from_}, which leads the group")
+            return self.forked
+        if message.type == MSG_APP_RESP:  # a forked replica acknowledges its own commit index
+            return not message.reject and message.index > raft.log.last_index
+        return message.type == MSG_TIMEOUT_NOW and bool(machine.needed_index)
+
+    def _conflicts(self, message: Message) -> bool:
+        """Return whether an append contradicts an entry that is committed here."""
+        log = self.raw.raft.log
+        if message.index == log.committed:  # fast path: nothing overlaps
+            return message.log_term != log.term_or_zero(message.index)
+        if log.term_or_zero(message.index) not in (0, message.log_term):
+            return True
+        theirs = [each for each in message.entries if log.first_index() <= each.index <= log.committed]
+        ours = log.slice(theirs[0].index, theirs[-1].index + 1, NO_LIMIT) if theirs else ()
+        return any((a.term, a.data) != (b.term, b.data) for a, b in zip(ours, theirs, strict=True))
 
     def _append(self, data: list[bytes]) -> int:
         """Append ``data`` through the Raft core. Return the first index, or 0 if it was dropped."""
@@ -327,6 +378,7 @@ class Replica:
             if self._paced is not None:
                 self._paced.finish()
             self.applier.restore(*self._restored)
+            self.forked = False
         write = None  # there may be only responses, which wait for earlier writes
         must_sync = bool(m.entries) or snapshot is not None
         if must_sync or hard_state is not None:

@@ -14,7 +14,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
-from relay.errors import LimitExceeded, RelayError
+from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces.slot_commands import Operation
 
 PIECE_BYTES: Final = 262_144
@@ -43,7 +43,7 @@ class CommandBatcher(Generic[Item]):
         place: Returns an item's realm, the name that determines its slot, and its approximate size.
         operation: Builds the operation for a list of items.
         take: Copies the applied result into an item.
-        checked: Whether the items' sizes count against the storage limits.
+        checked: Whether the items are new messages, which have an ``at_ms`` and count against the storage limits.
     """
 
     def __init__(
@@ -67,6 +67,8 @@ class CommandBatcher(Generic[Item]):
     def send(self, batch: Sequence[Item], done: Callable[[Sequence[Item]], object]) -> None:
         """Propose ``batch``, and call ``done(batch)`` once every item is stored or has its ``error`` set."""
         groups: dict[int, tuple[SlotGroup, list[tuple[Item, int]]]] = {}
+        clock = self._slots.time
+        skewed = self._checked and clock.skew_s
         for each in batch:
             realm, name, size = self._place(each)
             try:
@@ -75,6 +77,9 @@ class CommandBatcher(Generic[Item]):
                     raise LimitExceeded(
                         f"the cluster replicates at most {self._bytes_max} bytes at once (cluster.proposal_bytes_max)"
                     )
+                # Only this process follows the cluster's time. Its workers and bridges read the system clock.
+                if skewed and clock.is_from_system_clock(each.at_ms):  # type: ignore[attr-defined]  # see ``checked``
+                    raise Unavailable("this node's clock is wrong, so it assigns no timestamps; use another node")
                 slot.check(realm, size if self._checked else 0)
             except RelayError as error:
                 each.error = error  # type: ignore[attr-defined]  # all records have it

@@ -7,14 +7,17 @@ appends a no-op entry to such a group and then takes a snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Collection, Container, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from relay.cluster.kv.commands import Txn
 from relay.errors import RelayError
+from relay.interfaces import IRaftGroup
 from relay.interfaces.slot_commands import ForgetKeys
 
 if TYPE_CHECKING:
+    from relay.cluster.coordination.kv_client import KeyValueClient
     from relay.cluster.slots.manager import SlotGroup
 
 
@@ -43,19 +46,23 @@ class DiskWatch:
             slot.refuse(why)
 
 
-def make_room(slots: Iterable[SlotGroup], holding: Container[int], log_bytes: int) -> None:
+def make_room(slots: Collection[SlotGroup], keys: KeyValueClient, holding: Container[int], log_bytes: int) -> None:
     """Take snapshots of the groups in ``holding``, which prevent the oldest log segment from being deleted.
 
-    A group is skipped if its store is larger than the log.
+    Nothing is done while the log is no larger than the groups need for members that fall behind.
     """
+    if log_bytes < sum(slot.group.log_allowance_bytes for slot in slots):
+        return
     for slot in slots:
-        if slot.number in holding and log_bytes >= slot.view.size_bytes:
-            slot.line.send(ForgetKeys(0), partial(_applied, slot))
+        if slot.number in holding:
+            slot.line.send(ForgetKeys(0), partial(_applied, slot.group))
+    if keys.group.number in holding:
+        keys.propose_unnumbered(Txn(()), partial(_applied, keys.group))
 
 
-def _applied(slot: SlotGroup, entry: object, error: RelayError | None) -> None:
+def _applied(group: IRaftGroup, result: object, error: RelayError | None) -> None:
     if error is None:  # otherwise it is retried at a later check
-        slot.group.take_snapshot(_nothing)
+        group.take_snapshot(_nothing)
 
 
 def _nothing(index: object, error: RelayError | None) -> None:

@@ -5,7 +5,7 @@ It is implemented in ``relay.store.sqlite.replica.store``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Any, Protocol
 
 from relay.errors import RelayError
@@ -39,7 +39,7 @@ class ReplicaLastValueStore(Protocol):
     """The replicated last values (retained messages) of one group."""
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Delete expired values from this node's own file, without replicating that."""
+        """Ignore values that this node considers expired. A replica deletes them by the time in its log."""
 
     def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:
         """Read all values, once the entries applied so far are visible."""
@@ -66,8 +66,39 @@ class ReplicaSessionStore(Protocol):
         """Read the given sessions, skipping any that ``holder`` does not hold."""
 
 
+class IncomingCopy(Protocol):
+    """Stores the copy that another node exports. All methods block."""
+
+    def write(self, chunk: bytes) -> None:
+        """Add the next chunk."""
+
+    def commit(self) -> bytes:
+        """Make the copy durable, and return the snapshot that ``ReplicaStore.restore`` needs to install it."""
+
+    def abort(self) -> None:
+        """Discard the partial copy."""
+
+
 class ReplicaStore(Protocol):
-    """The store to which one Raft group's log is applied, implemented by ``SqliteReplica``."""
+    """The store to which one Raft group's log is applied, implemented by ``SqliteReplica``.
+
+    Attributes:
+        damage: A message that names the file while it is damaged or diverged, or ''. Reads and writes then fail.
+        diverged: Whether the file is intact, but disagrees with the other replicas.
+        digest: The index of the latest audit for which a digest has been computed, and that digest.
+    """
+
+    damage: str
+    diverged: bool
+    digest: tuple[int, bytes] | None
+
+    @property
+    def needs_copy(self) -> bool:
+        """Whether the store is damaged, and no replacement has arrived yet."""
+
+    @property
+    def time_ms(self) -> int:
+        """The latest time in the log, by which expired data is deleted."""
 
     @property
     def history(self) -> IHistory:
@@ -87,7 +118,7 @@ class ReplicaStore(Protocol):
 
     @property
     def size_bytes(self) -> int:
-        """The approximate size of a snapshot."""
+        """The approximate size of the store."""
 
     @property
     def crowded(self) -> bool:
@@ -123,14 +154,26 @@ class ReplicaStore(Protocol):
     def refusal(self, realm: str, size: int) -> str:
         """Return the reason why ``size`` more bytes must not be proposed for a realm, or ''."""
 
-    def copy(self) -> None:
-        """Write a copy of the store for a snapshot. This runs in a background thread."""
+    def find_expired(self, now_ms: int, done: Callable[[bool], None]) -> None:
+        """Report whether advancing the log's time to ``now_ms`` would let the replicas delete anything."""
 
-    def copied(self) -> Iterator[bytes]:
-        """Yield the copy in chunks."""
+    def verify(self) -> None:
+        """Start checking the whole store in the background. A problem shows in ``damage``."""
 
-    def restore(self, chunks: Iterable[bytes], applied: int, done: Callable[[], object]) -> int:
-        """Replace the store with a snapshot, and return the snapshot's index.
+    def reject(self, why: str, *, diverged: bool = False) -> None:
+        """Stop using the store until it has been replaced. ``why`` completes a sentence that starts with its name."""
 
-        The store is left unchanged if the snapshot is older than ``applied``.
+    def sync(self) -> bytes:
+        """Make the store durable, and return a snapshot that refers to it. This runs in a background thread."""
+
+    def export(self, index: int, *, for_old_nodes: bool = False) -> Generator[bytes, None, None]:
+        """Yield a verified copy that covers the entries up to ``index``. This runs in a background thread."""
+
+    def receive(self) -> IncomingCopy:
+        """Start storing another node's copy. This runs in a background thread."""
+
+    def restore(self, chunks: Iterable[bytes], applied: int) -> tuple[int, bool]:
+        """Bring the store up to a snapshot, unless it is sound and its last entry, ``applied``, is at least as new.
+
+        Return the index of the last entry that it should then contain, and whether it is being replaced.
         """

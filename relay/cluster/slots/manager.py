@@ -27,6 +27,7 @@ from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from relay.cluster.clock import ClusterClock
 from relay.cluster.kv.commands import Compare, Event, Pair, Put, Txn
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.interfaces import RaftStores
@@ -40,6 +41,7 @@ from relay.cluster.slots.interfaces import AppliedEntry, ReplicaStore
 from relay.cluster.slots.membership import follow
 from relay.cluster.slots.proposer import OrderedProposer
 from relay.cluster.slots.state_machine import SlotMachine, Told
+from relay.cluster.slots.supervision import REBUILDING, ReplicaSupervisor
 from relay.errors import ConfigError, Full, RelayError, Unavailable
 from relay.interfaces.records import LastValue
 from relay.interfaces.slot_commands import DropIdleChannels, ImportRecords
@@ -91,12 +93,15 @@ class SlotGroup:
         view: Its replica store.
         line: Proposes this node's commands to it.
         ages: Expires its idempotency keys.
+        supervisor: Advances its time, and checks that the replica is sound.
         caught_up: Whether ``catch_up`` has succeeded since the node started or last lost the majority.
     """
 
     def __init__(
-        self, group: RaftGroup, view: ReplicaStore, machine: SlotMachine, line: OrderedProposer, ages: IdempotencyExpiry
-    ) -> None:
+        self, group: RaftGroup, view: ReplicaStore, machine: SlotMachine, line: OrderedProposer,
+        ages: IdempotencyExpiry, supervisor: ReplicaSupervisor,
+    ) -> None:  # fmt: skip
+        self.supervisor = supervisor
         self.number = group.number
         self.ages = ages
         self.group = group
@@ -108,6 +113,7 @@ class SlotGroup:
         self._machine = machine
         self._catching_up: dict[object, Callable[[RelayError | None], object]] = {}
         machine.on_restored.append(line.restored)
+        machine.on_executed = supervisor.executed
 
     def follow(self, values: Callable[[Sequence[LastValue]], object], restored: Callable[[], object]) -> None:
         """Register callbacks for changes to this replica.
@@ -123,12 +129,16 @@ class SlotGroup:
         """Raise ``Unavailable`` or ``Full`` if ``size`` more bytes cannot be stored for ``realm``."""
         if self._machine.alone_s > ALONE_S:
             raise Unavailable("the cluster has no majority: this node is cut off, or too many others are down")
+        if why := self.supervisor.refusal():
+            raise Unavailable(why)
         refusal = self.line.refusal or self.view.refusal(realm, size)
         if refusal:
             raise Full(refusal)
 
     def cannot_catch_up(self) -> str:
         """Return the reason why this replica receives no new writes, or "" if it does."""
+        if self.view.needs_copy:
+            return REBUILDING
         return "no leader is known" if self._machine.alone_s > ALONE_S else self.line.refusal
 
     def catch_up(self, done: Callable[[RelayError | None], object]) -> None:
@@ -178,7 +188,7 @@ class SlotOptions:
     bytes_max: int
     keys_s: float
     keys_max: int
-    log_bytes_max: int = 1 << 29
+    log_bytes_max: int = 1 << 27
     """The log size above which idle groups are compacted."""
     idle_s: float = 0.0
     """The idle time after which an empty channel is deleted, or 0 for never."""
@@ -194,7 +204,7 @@ class SlotManager:
         new_life: Returns a random ID for a proposer's command sequence.
         refuse: Shuts the node down if the groups cannot start.
         begun: Called once the groups serve requests.
-        wall_s: Returns the Unix time.
+        time: The cluster's time.
     """
 
     def __init__(
@@ -207,7 +217,7 @@ class SlotManager:
         options: SlotOptions,
         refuse: Callable[[str], object],
         begun: Callable[[], object],
-        wall_s: Callable[[], float],
+        time: ClusterClock,
     ) -> None:
         self._clock = clock
         self._open_view = open_view
@@ -222,7 +232,7 @@ class SlotManager:
 
         Each receives a predicate that takes ``(realm, name)`` and returns whether that channel is affected.
         """
-        self._wall_s = wall_s
+        self.time = time
         self._looked = 0
         self._disk = DiskWatch()
         self._log_bytes: Callable[[], int] = int
@@ -389,7 +399,8 @@ class SlotManager:
                 options = self._options
                 line = OrderedProposer(group, self._clock, self._new_life, options.timeout_s, options.bytes_max)
                 ages = IdempotencyExpiry(group, view, self._options.keys_s, self._options.keys_max)
-                slot = slots[number] = SlotGroup(group, view, machine, line, ages)
+                supervisor = ReplicaSupervisor(group, view, line, self._groups.level, self.time, self._clock.seconds)
+                slot = slots[number] = SlotGroup(group, view, machine, line, ages, supervisor)
                 machine.on_applied = partial(self._applied, slot)
                 machine.on_leader = partial(self._led, number)
                 machine.on_restored.append(partial(self._skipped, slot))
@@ -431,22 +442,23 @@ class SlotManager:
             each(number)
 
     def _look_after(self, groups: MultiRaft) -> None:
-        """Run periodic maintenance: disk space, membership, idempotency keys and idle channels."""
-        assert self._stores is not None
+        """Run periodic maintenance: disk space, membership, expiry, audits, idempotency keys and idle channels."""
+        assert self._stores is not None and self._keys is not None
         self._disk.look(list(self), self._stores.log.disk_full if groups.turn.blocked else None)
         follow(groups, [slot.number for slot in self])
         self._look()
         for slot in self:
+            slot.supervisor.poll()
             forgotten = slot.ages.look(self._clock.seconds())
             if forgotten is not None:
                 slot.line.send(forgotten, _nothing)
         self._looked += 1
         if self._looked % ROOM_LOOKS == 0 and self._log_bytes() > self._options.log_bytes_max:
-            make_room(self, self._stores.log.holding_oldest(), self._log_bytes())
+            make_room(list(self), self._keys, self._stores.log.holding_oldest(), self._log_bytes())
         if self._options.idle_s and self.serving and self._looked % IDLE_LOOKS == 0:
-            before_ms = int((self._wall_s() - self._options.idle_s) * 1000)
+            before_ms = int((self.time.now() - self._options.idle_s) * 1000)
             for slot in self:
-                if slot.group.leading:
+                if slot.group.leading and not slot.supervisor.refusal():
                     slot.view.idle(before_ms, partial(_forget, slot))
 
 

@@ -127,7 +127,8 @@ class OrphanAdopter:
         if due:
             self._troubled_until_s = now_s + AFTER_S
         gone = next((each for each, at_s in due.items() if at_s <= now_s), None)
-        if gone is not None and slot.group.leading and number not in self._working:
+        # A node that does not know the time cannot tell which of the sessions have expired.
+        if gone is not None and slot.group.leading and number not in self._working and not slot.supervisor.refusal():
             self._working.add(number)
             self._step(slot, gone)
 

@@ -111,6 +111,11 @@ class OrderedProposer:
         """Fail all pending commands, because a snapshot may have skipped their entries."""
         self._give_up("this node was far behind the others", unknown=True)
 
+    def abandon(self, why: str) -> None:
+        """Fail all pending commands, because this node will not learn their outcome."""
+        if self._sent:
+            self._give_up(why, unknown=True)
+
     def refuse(self, why: str) -> None:
         """Fail pending and new commands with the message ``why``, because the disk is full.
 

@@ -5,15 +5,16 @@ It applies log entries to the local replica store, and emits the resulting event
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 
 from zope.interface import implementer
 
+from relay.cluster.feature_level import LEVEL_1
 from relay.cluster.raft.types import Entry
-from relay.cluster.slots.interfaces import AppliedEntry, ReplicaStore
+from relay.cluster.slots.interfaces import AppliedEntry, IncomingCopy, ReplicaStore
 from relay.interfaces import IFileBackedStateMachine
 from relay.interfaces.records import LastValue, Publication
-from relay.interfaces.slot_commands import Appends, SetLastValues, values_of
+from relay.interfaces.slot_commands import Appends, Operation, SetLastValues, values_of
 
 Told = Callable[[str, str, str, Publication], object]
 """A callback that receives the realm, channel, epoch and publication for each stored publication.
@@ -38,6 +39,9 @@ class SlotMachine:
         self.on_leader: Callable[[], object] | None = None
         self.on_values: Callable[[Sequence[LastValue]], object] | None = None
         """Called with the replicated last values of channels without history."""
+        self.on_executed: Callable[[Operation], object] | None = None
+        """Called with each operation that was executed."""
+        self._snapshot = b""
         self._again: Callable[[], object] | None = None
         self._told = told
         self._now_s = now_s
@@ -51,8 +55,13 @@ class SlotMachine:
 
     @property
     def size_bytes(self) -> int:
-        """The approximate size of a snapshot."""
+        """The approximate size of the store."""
         return self.view.size_bytes
+
+    @property
+    def needed_index(self) -> int:
+        """The index that a replacement for the store must cover, or 0 if the store is sound."""
+        return max(1, self._place) if self.view.needs_copy else 0
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[object]:
         """Queue entries for the store. Their results go to ``on_applied`` once they are visible to reads."""
@@ -64,7 +73,7 @@ class SlotMachine:
 
     def takes(self, again: Callable[[], object]) -> bool:
         """Return whether the store can take more entries. If not, call ``again`` once it has caught up."""
-        if not self.view.crowded:
+        if not self.view.crowded and not self.view.needs_copy:
             return True
         self._again = again
         return False
@@ -73,6 +82,8 @@ class SlotMachine:
         if self._again is not None and not self.view.crowded:
             again, self._again = self._again, None
             again()
+        if self.view.damage:
+            return  # ``on_restored`` reports the gap
         command = entry.command
         unheard: set[tuple[str, str]] = set()
         for each in entry.batch if entry.taken and command and type(command.operation) is Appends else ():
@@ -84,6 +95,8 @@ class SlotMachine:
         values = command.operation if entry.taken and command else None
         if type(values) is SetLastValues and self.on_values is not None:
             self.on_values(values_of(values))
+        if values is not None and self.on_executed is not None:
+            self.on_executed(values)
         if self.on_applied is not None:
             self.on_applied(entry)
 
@@ -91,21 +104,32 @@ class SlotMachine:
         """Call ``done`` once all entries applied so far are in the store."""
         self.view.settle(done)
 
-    def copy(self) -> None:
-        """Copy the store for the next ``snapshot``. This runs in a background thread."""
-        self.view.copy()
+    def sync(self) -> None:
+        """Make the store durable for the next ``snapshot``. This runs in a background thread."""
+        self._snapshot = self.view.sync()
 
     def snapshot(self) -> Iterator[bytes]:
-        """Yield the copy in chunks."""
-        return self.view.copied()
+        """Yield a reference to the synced store."""
+        return iter((self._snapshot,))
+
+    def export(self, index: int, level: int) -> Generator[bytes, None, None]:
+        """Yield a verified copy of the store for another node. This runs in a background thread."""
+        return self.view.export(index, for_old_nodes=level < LEVEL_1)
+
+    def receive(self) -> IncomingCopy:
+        """Start storing another node's copy. This runs in a background thread."""
+        return self.view.receive()
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the store with a snapshot, unless it is already at least as new."""
-        place = self.view.restore(chunks, self._place, _nothing)
-        if place > self._place:
-            self._place = place
+        """Replace the store with a snapshot, unless it is sound and already at least as new."""
+        self._place, replaced = self.view.restore(chunks, self._place)
+        if replaced:
             for each in self.on_restored:
                 each()
+
+    def diverged(self, why: str) -> None:
+        """Stop using the store until it has been replaced."""
+        self.view.reject(f"has diverged: {why}", diverged=True)
 
     def leader_changed(self, leader: int, term: int, leading: bool) -> None:
         """Track how long there has been no leader, and call ``on_leader``."""
@@ -115,7 +139,3 @@ class SlotMachine:
             self._alone_since = self._now_s()
         if self.on_leader is not None:
             self.on_leader()
-
-
-def _nothing() -> None:
-    """Do nothing; later operations are queued after the restore anyway."""

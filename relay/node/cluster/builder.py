@@ -16,6 +16,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.python.threadpool import ThreadPool
 
+from relay.cluster.clock import ClusterClock
 from relay.cluster.identity import load_identity
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
@@ -75,6 +76,7 @@ def make_cluster(
     on_started: Callable[[MultiRaft], object] | None = None,
     messages: MessageOptions | None = None,
     registries: Sequence[IRegistry] = (),
+    clock: ClusterClock | None = None,
 ) -> ClusterService:
     """Create the cluster service, blocking while its log is recovered. Raise ``ConfigError`` if that fails."""
     directory = data / CLUSTER_DIRECTORY
@@ -92,6 +94,7 @@ def make_cluster(
         on_started=on_started,
         messages=messages or MessageOptions(),
         registries=registries,
+        clock=clock,
     )
 
 

@@ -166,6 +166,9 @@ def _updated_copy(source: Path, scratch: Path, stores: RaftStores, number: int) 
             replica.run_once()
     finally:
         replica.stop()
+    if replica.damage:
+        problem = replica.damage.replace(str(scratch), str(source))
+        raise ConfigError(f"{problem}; recover another node, or restore a backup")
     return replica.path
 
 

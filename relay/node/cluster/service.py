@@ -93,7 +93,7 @@ class ClusterNodeService(NodeService):
         self._backups: BackupProcedures | None = None
         messages = message_options(config)
         self._service = make_cluster(
-            section, data, reactor, api.machines, self._begun, messages, registries(node, section)
+            section, data, reactor, api.machines, self._begun, messages, registries(node, section), core.cluster_clock
         )
         self.level = self._service.level
         self._negotiating: LoopingCall | None = None
@@ -101,7 +101,7 @@ class ClusterNodeService(NodeService):
         self._sessions: ReplicatedSessions | None = None
         if is_replicated(config):
             self.stores = SlotStores(
-                config, reactor, hub.wall, core.router.histories.told, self._service.refuse, str(data)
+                config, reactor, self._service.clock, core.router.histories.told, self._service.refuse, str(data)
             )
             if self.stores.imports.staged is not None:
                 self._service.features.append(import_plan.FEATURE)
@@ -209,6 +209,7 @@ class ClusterNodeService(NodeService):
     def problems(self) -> Iterator[Problem]:
         """Yield this node's problems as a part of the cluster."""
         yield from self._health.problems()
+        yield from self._service.clock.problems()
         if self.stores is not None:
             yield from self.stores.problems()
 

@@ -17,6 +17,7 @@ from twisted.internet.task import LoopingCall
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
+from relay.cluster.clock import ClusterClock
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.service import GROUP
 from relay.cluster.multiraft.manager import MultiRaft
@@ -82,7 +83,7 @@ class SlotStores:
         self,
         config: Config,
         reactor: Any,
-        now_s: Callable[[], float],
+        time: ClusterClock,
         told: Told,
         refuse: Callable[[str], object],
         data: str,
@@ -99,7 +100,7 @@ class SlotStores:
         self._shares = any(each.history is not None and each.history.kind == "durable" for each in config.channels)
         self._in_memory = any(each.history is not None and each.history.kind == "memory" for each in config.channels)
         self._memory: MemoryNode | None = None
-        self._now_ms = lambda: int(now_s() * 1000)
+        self._now_ms = lambda: int(time.now() * 1000)
         self._past = AgeClock(self._now_ms, lambda: int(reactor.seconds() * 1000))
         self._views: list[SqliteReplica] = []
         self._ticker = LoopingCall(self._tick)
@@ -115,7 +116,7 @@ class SlotStores:
                 section.keys.write_timeout_s, section.proposal_bytes_max, _keys_s(config), config.store.keys_max,
                 idle_s=config.store.channel_idle_s,
             ),
-            refuse, self._begun, now_s,
+            refuse, self._begun, time,
         )  # fmt: skip
         in_thread = partial(deferToThreadPool, reactor, reactor.getThreadPool())
         self.imports = DataImport(StagedData.find(staging), self.slots, reactor, in_thread, section.proposal_bytes_max)
@@ -226,6 +227,8 @@ class SlotStores:
 
     def problems(self) -> Iterator[Problem]:
         """Yield the current problems of the replicated stores."""
+        for slot in self.slots:
+            yield from slot.supervisor.problems()
         yield from self.imports.problems()
         if full := next((each.line.refusal for each in self.slots if each.line.refusal), ""):
             yield disk_problem(full)
@@ -257,6 +260,8 @@ class SlotStores:
         for slot in () if stale else list(self.slots):
             if (error := await _caught_up(slot)) is not None:
                 raise Unavailable(f"this node cannot catch up with the others ({error}); use another one, or --stale")
+        if damage := next((slot.view.damage for slot in self.slots if slot.view.damage), ""):
+            raise Unavailable(f"{damage}; use another node")
         return [self._path(slot.number) for slot in self.slots]
 
     def stop(self) -> Deferred[Any]:

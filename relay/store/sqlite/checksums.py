@@ -72,7 +72,7 @@ def checksum(message: bytes, numbers: int, text: str = "") -> int:
     """Return the checksum of a row. ``numbers`` is the sum of its numeric columns."""
     if text:
         numbers += crc32c(text.encode())
-    return (crc32c(message) + numbers) % MODULUS
+    return (int(crc32c(message)) + numbers) % MODULUS
 
 
 def is_intact(stored: object, message: object, numbers: int, text: str = "") -> bool:

@@ -110,6 +110,23 @@ class StoreFile:
         with contextlib.suppress(sqlite3.Error):  # on failure, the next start treats it as a crash
             self.marks.write(next_moment(connection, self.marks.lineage, in_use=False), 0)
 
+    def replace(self, source: str) -> sqlite3.Connection:
+        """Put the database ``source`` in the file's place, and return the writer's connection to it.
+
+        All connections must be closed, and the lock stays held. Raises ``ConfigError``, ``sqlite3.Error`` or
+        ``OSError``.
+        """
+        files = OsFileSystem()
+        for suffix in ("-wal", "-shm"):
+            with contextlib.suppress(FileNotFoundError):
+                files.unlink(self.path + suffix)
+        files.sync_directory(os.path.dirname(self.path))  # the old WAL must never be applied to the new file
+        files.rename(source, self.path)
+        files.sync_directory(os.path.dirname(self.path))
+        connection = self._connect()
+        self._begin(connection)
+        return connection
+
     def reader(self) -> sqlite3.Connection:
         """Open a read-only connection."""
         connection = connect(self.path, self._cache_bytes // 2)

@@ -70,13 +70,11 @@ class SqliteLastValues:
 
 
 class ReplicaLastValues(SqliteLastValues):
-    """The last values in a Raft replica.
+    """The last values in a Raft replica."""
 
-    ``keep`` is used only to delete expired values, because each node detects expiry independently.
-    """
-
-    def open(self, connection: sqlite3.Connection) -> None:
-        """Load nothing, because the file may lag behind the Raft log."""
+    def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
+        """Ignore values that this node considers expired. A replica deletes them by the time in its log."""
+        done(None)
 
     def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:
         """Call ``done`` with all last values, once the Raft entries applied so far have been written.

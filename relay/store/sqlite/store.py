@@ -64,6 +64,8 @@ class SqliteStore:
 
     file_class: type[StoreFile] = StoreFile
     writer_class: type[SqliteWriter] = SqliteWriter
+    long_readers = "another program has been reading the store"
+    """Names what can keep SQLite from resetting the WAL, for a warning."""
 
     def __init__(
         self,
@@ -109,15 +111,8 @@ class SqliteStore:
         """Open or create the file. Raises ``ConfigError``."""
         connection = self._file.open()
         try:
-            self._connections.append(connection)
-            self._writer = self.writer_class(
-                connection, self.path, self.options, self._now_ms, self._random_bytes, self._file.marks, self._age_clock
-            )
-            self.last_values.open(connection)
-            self.sessions.open(connection)
-            reader = self._file.reader()
-            self._connections.append(reader)
-            self._reader = SqliteReader(reader, self._now_ms)
+            self._use(connection)
+            self._load(connection)
         except sqlite3.Error as error:
             self._close()
             raise self._file.refusal(error) from None
@@ -136,10 +131,23 @@ class SqliteStore:
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
         """Start the store's threads. ``call_in_loop`` is ``reactor.callFromThread``."""
-        keeper = self._file.keeper()
-        self._connections.append(keeper)
-        self._threads = SqliteThreads(self, keeper, self.options.wal_bytes, call_in_loop)
+        self._threads = SqliteThreads(self, self.options.wal_bytes, call_in_loop)
         self._threads.start()
+
+    def _use(self, connection: sqlite3.Connection) -> None:
+        """Create the writer on ``connection``, and open the connections of the reader and the checkpointer."""
+        self._connections.append(connection)
+        self._writer = self.writer_class(
+            connection, self.path, self.options, self._now_ms, self._random_bytes, self._file.marks, self._age_clock
+        )
+        self._connections.append(self._file.reader())
+        self._reader = SqliteReader(self._connections[-1], self._now_ms)
+        self._connections.append(self._file.keeper())
+
+    def _load(self, connection: sqlite3.Connection) -> None:
+        """Read the data that the node keeps in memory."""
+        self.last_values.open(connection)
+        self.sessions.open(connection)
 
     def stop(self) -> Deferred[None]:
         """Reject new operations, write the pending ones and close. The Deferred fires when the file is closed."""
@@ -311,9 +319,9 @@ class SqliteStore:
                 log.error("{damage}", damage=self.damage)
             question.fail(InternalError("a stored message is damaged; see the node's log", outcome="not_done"))
 
-    def run_checkpoint(self, connection: sqlite3.Connection) -> int:
-        """Checkpoint the WAL on ``connection`` while the writer continues, and return the WAL's size in bytes."""
-        return self.writer.copier.copy(connection, by_writer=False)
+    def run_checkpoint(self) -> int:
+        """Checkpoint the WAL while the writer continues, and return the WAL's size in bytes."""
+        return self.writer.copier.copy(self._connections[-1], by_writer=False)
 
     def fail(self, error: BaseException) -> None:
         """Mark the file as unusable and call ``on_fatal``."""
@@ -351,9 +359,9 @@ class SqliteStore:
         much = size > self.options.wal_bytes * WAL_WARNING_FACTOR
         if much and not self._wal_warned:
             log.warn(
-                "{path}-wal has grown to {size} bytes: another program has been reading the store for a long time, and"
-                " the log cannot be reset until it finishes",
-                path=self.path, size=size,
+                "{path}-wal has grown to {size} bytes: {readers} for a long time, and the log cannot be reset until it"
+                " finishes",
+                path=self.path, size=size, readers=self.long_readers,
             )  # fmt: skip
         self._wal_warned = much
 

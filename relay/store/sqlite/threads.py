@@ -13,7 +13,6 @@ small remainder itself.
 
 from __future__ import annotations
 
-import sqlite3
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -34,11 +33,8 @@ READS_MAX: Final = 64
 class SqliteThreads:
     """Runs the threads of an open store until ``stop``. ``call_in_loop`` acts like ``reactor.callFromThread``."""
 
-    def __init__(
-        self, store: SqliteStore, keeper: sqlite3.Connection, wal_bytes: int, call_in_loop: Callable[..., object]
-    ) -> None:
+    def __init__(self, store: SqliteStore, wal_bytes: int, call_in_loop: Callable[..., object]) -> None:
         self._store = store
-        self._connection = keeper
         self._wal_bytes = wal_bytes
         self._call_in_loop = call_in_loop
         self._stopping = False
@@ -158,7 +154,7 @@ class SqliteThreads:
                 self._copy.wait()
                 self._copy.clear()
                 self._uncopied = 0  # count again from the start of this checkpoint
-                size = self._store.run_checkpoint(self._connection)
+                size = self._store.run_checkpoint()
                 if size >= self._wal_bytes * WRITER_CHECKPOINT_FACTOR:
                     self._behind = True
         except StoreFailed as error:

@@ -5,14 +5,16 @@
     machine.snapshot() ─chunk, on the reactor─▶ background writer ─▶ … ─▶ commit ─▶ log: record snapshot, compact
 
 The next chunk is generated only after the previous one is written, so the reactor is never blocked for long. The log is
-compacted up to the older of the two retained snapshots.
+compacted up to the older of the two retained snapshots. The snapshot of a file-backed state machine is only a reference
+to its file, which is synced first.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
+from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.multiraft.interfaces import SnapshotWriter
 from relay.cluster.multiraft.replica import Replica, ReplicaHost
 from relay.cluster.multiraft.requests import Done
@@ -20,12 +22,18 @@ from relay.cluster.raft.errors import SnapshotUnavailable
 from relay.cluster.raft.storage import Storage
 from relay.cluster.raft.types import ConfState, HardState, Snapshot
 from relay.errors import RelayError, Unavailable
-from relay.interfaces import IFileBackedStateMachine
+
+LOG_SHARE: Final = 8
+"""A file-backed group takes a snapshot when its log has grown by the size of its file divided by this number.
+
+The log then holds an eighth to a quarter of that size, from which a node that was down briefly can catch up.
+"""
 
 
 class SnapshotHost(ReplicaHost, Protocol):
     """Extends ``ReplicaHost`` with what snapshots need: logging, and the number of transfers in progress."""
 
+    level: FeatureLevel
     sending: int
     receiving: int
 
@@ -81,7 +89,7 @@ class SnapshotBuilder:
         self._host = host
         self._stores = host.stores
         self._grown = 0  # log growth since the last snapshot
-        self._filed = replica.machine if IFileBackedStateMachine.providedBy(replica.machine) else None
+        self._filed = replica.filed
         # The callbacks waiting for the snapshot in progress, or None if there is none.
         self._taking: list[Done] | None = None
 
@@ -115,11 +123,22 @@ class SnapshotBuilder:
     def log_grown(self) -> None:
         """Take a snapshot once the log has grown by ``snapshot_log_bytes``.
 
-        If the snapshot would be larger than that, wait until the log has grown by the size of the snapshot.
+        A large file-backed group waits longer, and especially while another member depends on the log to catch up.
+        Otherwise that member could need a new copy by the time it has received one.
         """
         self._grown += self._host.options.snapshot_log_bytes
-        if self._filed is None or self._grown >= self._filed.size_bytes:
+        if self._filed is None or self._grown >= self.interval_bytes():
             self.take()
+
+    def interval_bytes(self) -> int:
+        """Return the log growth that a file-backed group should allow between snapshots, or 0 for other groups."""
+        return 0 if self._filed is None else self._filed.size_bytes // (1 if self._is_needed() else LOG_SHARE)
+
+    def _is_needed(self) -> bool:
+        """Return whether a connected member lacks entries that the next snapshot would discard."""
+        replica = self._replica
+        peers = replica.raw.raft.peers if replica.leads() else ()
+        return any(pr.match < self.newest_index and self._host.out.linked_to(node) for node, pr in peers)
 
     def take(self, done: Done | None = None) -> None:
         """Take a snapshot, or join the one in progress. ``done`` gets its index."""
@@ -141,13 +160,13 @@ class SnapshotBuilder:
             self._create(index, term, state)
             return
 
-        def copied(_: object, error: BaseException | None) -> None:
+        def synced(_: object, error: BaseException | None) -> None:
             if error is not None:
                 self._taken(0, error)
             else:
                 self._create(index, term, state)
 
-        filed.settle(lambda: self._stores.background(filed.copy, copied))
+        filed.settle(lambda: self._stores.background(filed.sync, synced))
 
     def _create(self, index: int, term: int, state: ConfState) -> None:
         """Start writing the state machine's current contents."""

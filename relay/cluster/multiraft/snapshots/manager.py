@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from relay.cluster.multiraft.replica import Replica
 from relay.cluster.multiraft.snapshots.builder import ReplicaStorage, SnapshotBuilder, SnapshotHost
+from relay.cluster.multiraft.snapshots.rebuild import Rebuilder
 from relay.cluster.multiraft.snapshots.receiver import SnapshotReceiver
 from relay.cluster.multiraft.snapshots.sender import SnapshotSender
 from relay.cluster.raft.types import Snapshot
 
 
 class GroupSnapshots:
-    """Holds a group's snapshot builder (``taking``), sender and receiver."""
+    """Holds a group's snapshot builder (``taking``), sender, receiver and rebuilder."""
 
-    __slots__ = ("receiving", "sending", "taking")
+    __slots__ = ("rebuilding", "receiving", "sending", "taking")
 
     def __init__(
         self, replica: Replica, host: SnapshotHost, storage: ReplicaStorage, available: Snapshot | None
@@ -20,6 +21,7 @@ class GroupSnapshots:
         self.taking = SnapshotBuilder(replica, host, available)
         self.sending = SnapshotSender(replica, host)
         self.receiving = SnapshotReceiver(replica, host, self.taking.offer)
+        self.rebuilding = Rebuilder(replica, host, self.sending, self.receiving)
         storage.snapshot_source = self.taking.to_send
         replica.on_snapshot_needed = self.sending.send
         replica.on_log_grown = self.taking.log_grown

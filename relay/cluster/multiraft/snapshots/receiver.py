@@ -7,6 +7,9 @@
 
 The snapshot is durable before the Raft core sees it. After a crash in between, ``startup`` finds it and writes the
 restore record.
+
+A file-backed state machine stores the chunks itself, and the stored snapshot only refers to its copy. If it is damaged,
+it also accepts a snapshot that the Raft core does not need (see ``rebuild``).
 """
 
 from __future__ import annotations
@@ -15,26 +18,27 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from relay.cluster.links.frames import SnapshotChunk, SnapshotChunkResponse
-from relay.cluster.multiraft.interfaces import Snapshots, SnapshotWriter
+from relay.cluster.multiraft.interfaces import Snapshots
 from relay.cluster.multiraft.replica import Replica
 from relay.cluster.multiraft.snapshots.builder import SnapshotHost
 from relay.cluster.raft.codec import decode_message
 from relay.cluster.raft.types import MSG_SNAP, Message, Snapshot
 from relay.errors import RemoteProtocolError
-from relay.interfaces import IFileBackedStateMachine
 
 
 class _Receiving:
     """The state of an incoming transfer from ``node``."""
 
-    __slots__ = ("ended", "expected", "message", "node", "tick", "writer")
+    __slots__ = ("ended", "expected", "for_raft", "message", "node", "stored", "tick", "writer")
 
-    def __init__(self, node: int, message: Message, tick: int) -> None:
+    def __init__(self, node: int, message: Message, tick: int, *, for_raft: bool) -> None:
+        self.for_raft = for_raft  # otherwise it replaces only the state machine
         self.node = node
         self.message = message
         self.tick = tick
         self.expected = 0
-        self.writer: SnapshotWriter | None = None
+        self.stored = 0  # the number of chunks written
+        self.writer: Any = None
         self.ended = False
 
 
@@ -86,40 +90,50 @@ class SnapshotReceiver:
             raise RemoteProtocolError("the first chunk of a snapshot has no valid message")
         raft = self._replica.raw.raft
         refused = SnapshotChunkResponse(self._replica.number, frame.index, frame.term, 0, False)
-        if snapshot.index <= raft.log.committed or message.term < raft.term:
+        # A copy that serves only to rebuild the state machine has ``reject`` set, and may come from a follower.
+        unneeded = snapshot.index <= raft.log.committed or message.term < raft.term or message.reject
+        filed = self._replica.filed
+        rebuilding = filed is not None and 0 < filed.needed_index <= snapshot.index
+        if unneeded and not rebuilding:
             self._host.out.send_chunk_back(node, refused)
-            self._replica.receive(message)  # the core responds with its own position
+            if not message.reject:
+                self._replica.receive(message)  # the core responds with its own position
             return None
         if self._host.receiving >= self._host.options.snapshots_receiving_max:
             self._host.out.send_chunk_back(node, refused)
             return None
         self._host.receiving += 1
         self._replica.wake()
-        self._receiving = _Receiving(node, message, self._host.ticks)
+        self._receiving = _Receiving(node, message, self._host.ticks, for_raft=not unneeded)
         return self._receiving
 
     def _store(self, receiving: _Receiving, frame: SnapshotChunk) -> None:
         """Write a chunk in the background. The first one creates the file, and the last one commits it."""
-        stores, number = self._stores, self._replica.number
+        stores, number, filed = self._stores, self._replica.number, self._replica.filed
         snapshot = receiving.message.snapshot
         assert snapshot is not None
 
         def work() -> object:
             if receiving.ended:
                 return None
-            if receiving.writer is None:
+            if receiving.writer is None and filed is not None:
+                receiving.writer = filed.receive()
+            elif receiving.writer is None:
                 receiving.writer = stores.snapshots.create(number, snapshot.index, snapshot.term, snapshot.conf_state)
             if frame.data:
                 receiving.writer.write(frame.data)
             if not frame.last:
                 return None
+            if filed is not None:
+                reference = receiving.writer.commit()
+                if receiving.for_raft:
+                    writer = stores.snapshots.create(number, snapshot.index, snapshot.term, snapshot.conf_state)
+                    writer.write(reference)
+                    writer.commit()
+                return [reference]
             receiving.writer.commit()
             identity = stores.find(number, snapshot.index, snapshot.term)
-            if not IFileBackedStateMachine.providedBy(self._replica.machine):
-                return list(_chunks(stores.snapshots, identity))
-            for _ in _chunks(stores.snapshots, identity):
-                pass  # read it once to verify it
-            return _chunks(stores.snapshots, identity)  # streamed, because it may not fit in memory
+            return list(_chunks(stores.snapshots, identity))
 
         def stored(chunks: Any, error: BaseException | None) -> None:
             if receiving.ended:
@@ -129,6 +143,7 @@ class SnapshotReceiver:
                 self._refuse(receiving)
                 return
             receiving.tick = self._host.ticks
+            receiving.stored += 1
             back = SnapshotChunkResponse(number, snapshot.index, snapshot.term, frame.number, True)
             self._host.out.send_chunk_back(receiving.node, back)
             if frame.last:
@@ -136,10 +151,18 @@ class SnapshotReceiver:
                 self._stop_receiving(receiving)
                 if chunks is not None:
                     self._host.counters.snapshots_received += 1
-                    self._stored(snapshot)
-                    self._replica.receive_snapshot(receiving.message, chunks)
+                    self._install(receiving, snapshot, chunks)
 
         stores.background(work, stored)
+
+    def _install(self, receiving: _Receiving, snapshot: Snapshot, chunks: list[bytes]) -> None:
+        replica = self._replica
+        if receiving.for_raft:
+            self._stored(snapshot)
+            replica.receive_snapshot(receiving.message, chunks)
+        if replica.filed is not None:
+            replica.filed.restore(chunks)  # does nothing if the Raft core has just restored it
+            self._host.mark(replica)
 
     def _refuse(self, receiving: _Receiving) -> None:
         snapshot = receiving.message.snapshot
@@ -174,8 +197,21 @@ class SnapshotReceiver:
     def tick(self) -> None:
         """Abort the transfer if it has stalled."""
         before = self._host.ticks - self._host.options.snapshot_ticks
-        if self._receiving is not None and self._receiving.tick < before:
+        receiving = self._receiving
+        if receiving is not None and self._replica.filed is not None and 0 < receiving.stored < receiving.expected:
+            self._keep_alive(receiving)
+        elif self._receiving is not None and self._receiving.tick < before:
             self._abort(self._receiving)
+
+    def _keep_alive(self, receiving: _Receiving) -> None:
+        """Repeat the last acknowledgement while the disk is busy. Syncing a large copy can outlast the timeout."""
+        snapshot = receiving.message.snapshot
+        assert snapshot is not None
+        if self._host.ticks - receiving.tick >= self._host.options.election_ticks:
+            receiving.tick = self._host.ticks
+            number = self._replica.number
+            back = SnapshotChunkResponse(number, snapshot.index, snapshot.term, receiving.stored - 1, True)
+            self._host.out.send_chunk_back(receiving.node, back)
 
 
 def _chunks(snapshots: Snapshots, identity: Any) -> Iterator[bytes]:

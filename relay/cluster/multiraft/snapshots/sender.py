@@ -7,6 +7,9 @@
 
 Chunks have the lowest priority on the link, so heartbeats and entries overtake them. A failed transfer is reported to
 the Raft core, which retries after the member's next heartbeat response.
+
+A file-backed state machine is copied for each transfer. Only one large copy exists at a time, which bounds the disk
+space that they need.
 """
 
 from __future__ import annotations
@@ -54,16 +57,21 @@ class SnapshotSender:
         """Whether any transfer is in progress."""
         return bool(self._sending)
 
+    def is_sending_to(self, node: int) -> bool:
+        """Return whether a transfer to ``node`` is in progress."""
+        return node in self._sending
+
     def send(self, message: Message) -> None:
         """Start the transfer that the core's MsgSnap requests."""
         node, snapshot = message.to, message.snapshot
         assert snapshot is not None
         self._stop_sending(node)
-        if self._host.sending >= self._host.options.snapshots_sending_max:
+        if self._host.sending >= self._host.options.snapshots_sending_max or not self._can_copy(snapshot.index):
             self._report(node, failed=True)
             return
         self._host.sending += 1
         sending = self._sending[node] = _Sending(node, message, self._host.ticks)
+        self._replica.copying_to.add(node)
         self._replica.wake()
         stores, number = self._stores, self._replica.number
 
@@ -77,7 +85,20 @@ class SnapshotSender:
                 sending.reader, sending.chunks, sending.reading = reader, iter(reader), False
                 self._pump(sending)
 
-        stores.background(lambda: stores.snapshots.read(stores.find(number, snapshot.index, snapshot.term)), opened)
+        filed = self._replica.filed
+        if filed is None:
+            stores.background(lambda: stores.snapshots.read(stores.find(number, snapshot.index, snapshot.term)), opened)
+        else:
+            filed.settle(lambda: opened(filed.export(snapshot.index, self._host.level.active), None))
+
+    def _can_copy(self, index: int) -> bool:
+        """Return whether a file-backed state machine, if the group has one, can be copied now to cover ``index``."""
+        replica, host = self._replica, self._host
+        if replica.filed is None:
+            return True
+        if replica.filed.needed_index or replica.applier.index < index:
+            return False
+        return not host.sending or replica.filed.size_bytes <= host.options.snapshot_log_bytes
 
     def _pump(self, sending: _Sending) -> None:
         """Read and send the next chunk, unless the window is full."""
@@ -97,6 +118,8 @@ class SnapshotSender:
                 return
             if chunk is None:
                 sending.chunks = None
+            if self._replica.filed is not None:
+                sending.tick = self._host.ticks
             self._send_chunk(sending, chunk)
 
         self._stores.background(lambda: next(chunks, None), read)
@@ -149,6 +172,7 @@ class SnapshotSender:
         if sending is not None:
             sending.ended = True
             self._host.sending -= 1
+            self._replica.copying_to.discard(node)
             if sending.reader is not None:
                 self._stores.background(sending.reader.close, _ignore)
 
@@ -166,7 +190,8 @@ class SnapshotSender:
         """Abort stalled transfers."""
         before = self._host.ticks - self._host.options.snapshot_ticks
         for sending in list(self._sending.values()):
-            if sending.tick < before:
+            copying = sending.reading and self._replica.filed is not None  # a large copy takes a while
+            if sending.tick < before and not copying:
                 self._failed(sending, "no progress")
 
 

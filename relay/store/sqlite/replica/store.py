@@ -3,18 +3,24 @@
 ::
 
     committed entry ─▶ apply ─▶ writer: a batch per transaction, with its last index ─▶ ``done``, in order
-    snapshot: copy (in another thread) ─▶ chunks ─▶ another node: restore ─▶ an identical file
+    export (in another thread) ─▶ chunks ─▶ another node: receive, restore ─▶ its file is replaced
 
 Durability comes from the Raft log, so commits are reported without a sync. After a power failure the file lags slightly
-and the missing entries are applied again. A lost or corrupt file is rebuilt from the newest snapshot and the log.
+and the missing entries are applied again. The file is synced before the log is compacted.
+
+Once damage is found, by a query or by the periodic verification, all reads and writes fail until ``restore`` has
+replaced the file with a copy from another node.
 """
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator
-from struct import Struct
+import threading
+from collections.abc import Callable, Generator, Iterable, Sequence
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -22,24 +28,26 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.config.store import Store
-from relay.errors import ConfigError, InternalError
+from relay.errors import ConfigError, Unavailable
 from relay.store.age_clock import AgeClock
 from relay.store.sqlite.connection import connect
+from relay.store.sqlite.errors import StoreFailed, is_corrupt, is_interrupted
 from relay.store.sqlite.file import StoreFile, damaged, end_process
 from relay.store.sqlite.last_values import ReplicaLastValues
-from relay.store.sqlite.ops import CallOp
+from relay.store.sqlite.ops import CallOp, Op
 from relay.store.sqlite.reader import ReadOp
+from relay.store.sqlite.replica import snapshots
+from relay.store.sqlite.replica.expiry import INDEX, ExpirySearch
 from relay.store.sqlite.replica.sessions import TABLES, ReplicaSessions
-from relay.store.sqlite.replica.writer import PLACE, EntryOp, ReplicaWriter, RestoreOp
+from relay.store.sqlite.replica.verification import BackgroundReader, digest_of, is_damage, verify
+from relay.store.sqlite.replica.writer import PLACE, PLACE_COLUMNS, EntryOp, ReplicaWriter
 from relay.store.sqlite.schema import FORGOTTEN
 from relay.store.sqlite.store import SqliteStore
-from relay.store.sqlite.tools.backup import copy
 from relay.store.sqlite.tools.replace import remove
 
-COPY_SUFFIX: Final = ".copy"
-RECEIVED_SUFFIX: Final = ".received"
-CHUNK_BYTES: Final = 131_072
-FORMAT: Final = 1
+DAMAGED_SUFFIX: Final = ".damaged"
+"""A file that cannot be opened is kept under this name until a copy has arrived from another node."""
+REBUILDING: Final = "this node's copy of the data is damaged and is being rebuilt; try again, or use another node"
 NAMES_MAX: Final = 10_000_000
 """Limit on the channels, and on the queues, of one group. It is a constant because all nodes must enforce it alike."""
 VIEWS: Final = 4
@@ -47,8 +55,6 @@ VIEWS: Final = 4
 IDLE_MAX: Final = 1000
 """Maximum number of idle channels returned by one query."""
 _UNLIMITED: Final = 1 << 60
-_HEAD: Final = Struct("<IQ")
-"""The snapshot header: format version and index of the last included entry. The database file follows it."""
 
 log = Logger(namespace="relay.store.sqlite_view")
 
@@ -64,38 +70,61 @@ def options_for(options: Store) -> Store:
 class ReplicaFile(StoreFile):
     """A replica's database file, which may safely be rolled back or lost."""
 
-    def _connect(self) -> sqlite3.Connection:
-        try:
-            return super()._connect()
-        except ConfigError as error:
-            if not str(error).startswith(damaged(self.path, "").partition("(")[0]):
-                raise
-            log.warn("{error}; rebuilding it from the cluster's log", error=str(error))
-            remove(self.path)
-            return super()._connect()
+    def set_aside(self) -> None:
+        """Rename the closed file, so that ``open`` creates an empty one."""
+        for suffix in ("-wal", ""):
+            with contextlib.suppress(FileNotFoundError):
+                os.replace(self.path + suffix, self.path + DAMAGED_SUFFIX + suffix)
+        remove(self.path)
 
     def _begin(self, connection: sqlite3.Connection) -> None:
-        connection.execute("PRAGMA synchronous = NORMAL")
-        for statement in TABLES:
-            connection.execute(statement)
-        if connection.execute("SELECT count(*) FROM sqlite_master WHERE name = 'log_place'").fetchone()[0]:
+        execute = connection.execute
+        execute("PRAGMA synchronous = NORMAL")
+        for statement in (*TABLES, INDEX):
+            execute(statement)
+        columns = {name for _, name, *_ in execute("PRAGMA table_info(log_place)")}
+        if columns >= PLACE_COLUMNS.keys():
             return
-        connection.execute("BEGIN IMMEDIATE")
-        connection.execute(PLACE)
-        connection.execute("INSERT INTO log_place VALUES (0, 0, NULL)")
-        # A standalone store starts this counter at random, but replicas must agree on it.
-        connection.execute("UPDATE counters SET value = 1 WHERE name = ?", (FORGOTTEN,))
-        connection.execute("COMMIT")
+        execute("BEGIN IMMEDIATE")
+        if not columns:
+            execute(PLACE)
+            execute("INSERT INTO log_place VALUES (0, 0, NULL)")
+            # A standalone store starts this counter at random, but replicas must agree on it.
+            execute("UPDATE counters SET value = 1 WHERE name = ?", (FORGOTTEN,))
+        for name, initial in PLACE_COLUMNS.items():
+            execute(f"ALTER TABLE log_place ADD COLUMN {name} INTEGER NOT NULL DEFAULT {initial}")
+        execute("COMMIT")
 
     def end(self, connection: sqlite3.Connection) -> None:
         """Do nothing; a replica does not record clean shutdowns."""
 
 
-class SqliteReplica(SqliteStore):
-    """A SQLite store driven by a Raft log. Use ``history`` and ``queues`` only to read, and ``apply`` to write."""
+class RestoreOp(Op):
+    """Replaces the whole database with the file ``source``."""
 
+    __slots__ = ("done", "source")
+
+    def __init__(self, source: str, done: Callable[[], object]) -> None:
+        super().__init__(0, 1 << 62)  # so many messages that it is never batched with another operation
+        self.source = source
+        self.done = done
+
+    def complete(self) -> None:
+        self.done()
+
+
+class SqliteReplica(SqliteStore):
+    """A SQLite store driven by a Raft log. Use ``history`` and ``queues`` only to read, and ``apply`` to write.
+
+    Attributes:
+        digest: The index of the latest audit for which a digest has been computed, and that digest.
+        diverged: Whether ``damage`` is set because the file disagrees with the other replicas.
+    """
+
+    _file: ReplicaFile
     file_class = ReplicaFile
     writer_class = ReplicaWriter
+    long_readers = "a verification, a backup or a copy for another node has been reading the store"
 
     def __init__(
         self,
@@ -112,6 +141,28 @@ class SqliteReplica(SqliteStore):
         self._limits = options
         self._started = False
         self._full_logged = False
+        self.digest: tuple[int, bytes] | None = None
+        self.diverged = False
+        self._restores = 0  # submitted, and not completed yet
+        self._expiry = ExpirySearch()
+        self._verifier = BackgroundReader(self._connect_readonly, self._query_failed)
+        self._auditor = BackgroundReader(self._connect_readonly, self._query_failed)
+        # The reader, the checkpointer and the snapshot thread each hold one while they use the file.
+        self._reading, self._checkpointing, self._copying = threading.Lock(), threading.Lock(), threading.Lock()
+
+    def open(self) -> None:
+        """Open or create the file. Raises ``ConfigError``."""
+        try:
+            super().open()
+        except ConfigError as error:
+            if not str(error).startswith(damaged(self.path, "").partition("(")[0]):
+                raise
+            log.warn("{problem}; rebuilding it", problem=str(error).rpartition(": see")[0])
+            self._file.set_aside()
+            super().open()
+
+    def _load(self, connection: sqlite3.Connection) -> None:
+        """Load nothing, because the file may lag behind the Raft log."""
 
     @property
     def writer(self) -> ReplicaWriter:
@@ -148,6 +199,16 @@ class SqliteReplica(SqliteStore):
         """The index of the last Raft entry stored in the file. Read this property before calling ``start``."""
         return self.writer.applied
 
+    @property
+    def time_ms(self) -> int:
+        """The latest time in the log, by which expired data is deleted."""
+        return self.writer.time_ms
+
+    @property
+    def needs_copy(self) -> bool:
+        """Whether the file is damaged, and no replacement has arrived yet."""
+        return bool(self.damage) and not self._restores
+
     def refusal(self, realm: str, size: int) -> str:
         """Check whether ``realm`` has space for ``size`` more bytes, before a write is proposed to Raft.
 
@@ -176,7 +237,8 @@ class SqliteReplica(SqliteStore):
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
         """Start the store's threads."""
-        self._started = True
+        self._started = self._verifier.threaded = self._auditor.threaded = True
+        snapshots.remove_leftovers(self.path)
         super().start(call_in_loop)
 
     def tick(self) -> None:
@@ -205,6 +267,14 @@ class SqliteReplica(SqliteStore):
 
         self.ask(ReadOp(lambda reader: reader.idle(before_ms, IDLE_MAX), found, lambda error: []))
 
+    def find_expired(self, now_ms: int, done: Callable[[bool], None]) -> None:
+        """Report whether advancing the log's time to ``now_ms`` would let the replicas delete anything."""
+
+        def search(connection: sqlite3.Connection) -> bool:
+            return self._expiry.step(connection, self.time_ms, now_ms)
+
+        self.ask(ReadOp(lambda reader: reader.in_snapshot(search), done, lambda error: False))
+
     def settle(self, done: Callable[[], object]) -> None:
         """Call ``done`` once all entries applied so far are visible to readers."""
 
@@ -213,73 +283,194 @@ class SqliteReplica(SqliteStore):
 
         self.submit(CallOp(lambda writer: None, settled))
 
+    # --- damage ---------------------------------------------------------------------------------------------------
+
+    def verify(self) -> None:
+        """Start checking the whole file in the background."""
+        self.submit(CallOp(lambda writer: self._verifier.run(verify), None))
+
+    def reject(self, why: str, *, diverged: bool = False) -> None:
+        """Stop using the file until it has been replaced. ``why`` completes a sentence that starts with its name."""
+        if not self.damage:
+            self.diverged = diverged
+            self.damage = f"{self.path} {why}"
+            log.error("{damage}; rebuilding it from another node", damage=self.damage)
+
+    def _query_failed(self, error: sqlite3.Error) -> None:
+        if is_damage(error):
+            self.reject(f"is damaged ({error})")
+        elif not is_interrupted(error):
+            log.warn("{path} could not be read: {error}", path=self.path, error=str(error))
+
+    def _explain(self, error: Exception) -> None:
+        """Reject the file if damage explains an unexpected ``error``, and otherwise raise that error."""
+        cause = error.__cause__ or error
+        if is_corrupt(cause):
+            self.reject(f"is damaged ({cause})")
+            return
+        # A lost write can leave rows that contradict each other, which SQLite does not notice but our code does.
+        try:
+            with contextlib.closing(self._connect_readonly()) as connection:
+                verify(connection)
+        except sqlite3.Error as found:
+            self._query_failed(found)
+        if not self.damage:
+            raise error
+
+    def _connect_readonly(self) -> sqlite3.Connection:
+        return connect(self.path, self.options.cache_bytes // 2, readonly=True)
+
+    # --- the threads' side ----------------------------------------------------------------------------------------
+
+    def has_work(self) -> bool:
+        return bool(self.waiting) if self.damage else super().has_work()
+
+    def run_writes(self, ops: Sequence[Op]) -> None:
+        if ops and isinstance(ops[0], RestoreOp):
+            self._replace_file(ops[0])
+            return
+        start = 0
+        # An audit ends its transaction, so that the digest is that of the state just after it.
+        for end, op in enumerate(ops, 1):
+            if type(op) is EntryOp and op.is_audit:
+                self._write(ops[start:end], audit=op)
+                start = end
+        if start < len(ops) or not ops:
+            self._write(ops[start:])
+
+    def _write(self, ops: Sequence[Op], audit: EntryOp | None = None) -> None:
+        def compute(connection: sqlite3.Connection) -> None:
+            self.digest = snapshots.applied_in(connection), digest_of(connection)
+
+        try:
+            if not self.damage:
+                self.writer.run(ops)
+                if audit is not None and audit.taken:
+                    self._auditor.run(compute, pinned=True)
+                return
+        except Exception as error:  # noqa: BLE001 - raised again unless the file is damaged
+            self._explain(error)
+        for op in ops:
+            op.fail(Unavailable(REBUILDING, outcome="unknown"))
+
+    def run_read(self, question: ReadOp) -> None:
+        with self._reading:
+            try:
+                if not self.damage:
+                    question.run(self.reader)
+                    return
+            except Exception as error:  # noqa: BLE001 - as above
+                self._explain(error)
+        question.fail(Unavailable(REBUILDING))
+
+    def run_checkpoint(self) -> int:
+        with self._checkpointing:
+            try:
+                return 0 if self.damage else super().run_checkpoint()
+            except StoreFailed as error:
+                self._explain(error)
+                return 0
+
+    def _close(self) -> None:
+        self._verifier.cancel()
+        self._auditor.cancel()
+        super()._close()
+
+    def _replace_file(self, op: RestoreOp) -> None:
+        """Install a received copy. Renaming it needs no additional disk space, and works however damaged the file is.
+        """
+        with self._reading, self._checkpointing, self._copying:
+            self._verifier.cancel()
+            self._auditor.cancel()
+            while self._connections:
+                self._connections.pop().close()
+            stopping = self.writer.stopping
+            self._use(self._file.replace(op.source))
+            self.writer.stopping = stopping
+            if self.damage:
+                log.info("{path} has been rebuilt from another node", path=self.path)
+            self.damage, self.diverged, self.digest = "", False, None
+        remove(self.path + DAMAGED_SUFFIX)
+
     # --- snapshots ------------------------------------------------------------------------------------------------
 
-    def copy(self) -> None:
-        """Copy the database to make a snapshot, which ``copied`` then reads. This blocks, so call it in a thread."""
-        source = connect(self.path, 0, readonly=True)
+    def sync(self) -> bytes:
+        """Make the entries in the file durable, and return a snapshot that refers to them. This blocks.
+
+        Raises ``Unavailable`` if the file is damaged.
+        """
+        with self._copying:
+            try:
+                with contextlib.closing(self._connect_readonly()) as connection:
+                    applied = snapshots.applied_in(connection)
+                snapshots.sync_log(self.path)
+            except sqlite3.Error as error:
+                self._query_failed(error)
+                raise
+            except OSError as error:
+                if error.errno not in (errno.EIO, errno.ENOSPC):
+                    raise
+                # The kernel may have dropped the pages that it could not write, and would not report that again.
+                self.reject(f"could not be synced ({error.strerror})")
+            if self.damage:
+                raise Unavailable(REBUILDING)
+        return snapshots.HEADER.pack(snapshots.MARKER, applied)
+
+    def export(self, index: int, *, for_old_nodes: bool = False) -> Generator[bytes, None, None]:
+        """Yield a verified copy of the file, which must have every command up to ``index``. Each step blocks.
+
+        Raises ``Unavailable`` if the file is damaged, and ``ConfigError`` if the disk is full.
+        """
         try:
-            copy(source, self.path + COPY_SUFFIX, lambda: None)
-        finally:
-            source.close()
+            with self._copying:
+                if self.damage:
+                    raise Unavailable(REBUILDING)
+                path = snapshots.make_copy(self.path)
+            yield from snapshots.read_copy(path, index, for_old_nodes=for_old_nodes)
+        except sqlite3.Error as error:
+            self._query_failed(error)
+            raise Unavailable(f"{self.path} cannot be copied: {error}") from error
 
-    def copied(self) -> Iterator[bytes]:
-        """Yield the snapshot made by ``copy`` in chunks, and then delete it."""
-        path = self.path + COPY_SUFFIX
-        copied = connect(path, 0, without_log=True)
-        try:
-            (applied,) = copied.execute("SELECT applied FROM log_place").fetchone()
-        finally:
-            copied.close()
-        yield _HEAD.pack(FORMAT, applied)
-        with open(path, "rb") as file:
-            while chunk := file.read(CHUNK_BYTES):
-                yield chunk
-        remove(path)
+    def receive(self) -> snapshots.IncomingCopy:
+        """Start storing what another node's ``export`` yields. This blocks."""
+        return snapshots.IncomingCopy(self.path)
 
-    def restore(self, chunks: Iterable[bytes], applied: int, done: Callable[[], object]) -> int:
-        """Replace the database with a snapshot that ``copied`` produced.
+    def restore(self, chunks: Iterable[bytes], applied: int) -> tuple[int, bool]:
+        """Bring the file up to a snapshot, unless it is sound and ``applied``, its last entry, is at least as new.
 
-        The snapshot is ignored if ``applied``, the index of the last applied entry, is at least the snapshot's index.
-        ``done`` is called when the data is readable. Before ``start``, the restore runs synchronously, because
-        ``chunks`` cannot be read later.
+        If the snapshot is a marker for data that this node does not have, the file counts as damaged. Before ``start``,
+        the file is replaced synchronously.
 
         Returns:
-            The index of the last entry that the store will contain.
+            The index of the last entry that the store should contain, and whether the file is being replaced.
         """
         rest = iter(chunks)
         head = b""
-        while len(head) < _HEAD.size:
-            head += next(rest, b"") or _raise(InternalError("the snapshot's header is truncated"))
-        there: int
-        known, there = _HEAD.unpack_from(head)
-        if known != FORMAT:
-            raise InternalError(f"snapshot format {known} is from a newer relay; this one supports {FORMAT}")
-        if there <= applied:
-            done()
-            return applied
-        path = self.path + RECEIVED_SUFFIX
-
-        def received() -> sqlite3.Connection:
-            remove(path)
-            with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-                file.write(head[_HEAD.size :])
-                file.writelines(rest)
-            return connect(path, 0, without_log=True)
-
-        def restored() -> None:
-            remove(path)
-            done()
-
-        self.submit(RestoreOp(received, restored))
+        while len(head) < snapshots.HEADER.size and (chunk := next(rest, b"")):
+            head += chunk
+        kind, index = snapshots.read_header(head)
+        source = snapshots.received_path(self.path, index)
+        if index < applied or (index == applied and not self.needs_copy):
+            if not self._restores:
+                remove(source)
+            return applied, False
+        if kind == snapshots.FULL_COPY:
+            incoming = self.receive()
+            for chunk in chain((head,), rest):
+                incoming.write(chunk)
+            incoming.commit()
+        if not os.path.exists(source):
+            self.reject(f"is missing data: it ends at entry {applied} of the log, but had reached entry {index}")
+            return index, False
+        self._restores += 1
+        self.submit(RestoreOp(source, self._restored))
         if not self._started:
             self.run_once()
-        return there
+        return index, True
+
+    def _restored(self) -> None:
+        self._restores -= 1
 
 
 def _no_random(size: int) -> bytes:
     raise AssertionError("nothing here is random")
-
-
-def _raise(error: Exception) -> bytes:
-    raise error

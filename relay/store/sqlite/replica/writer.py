@@ -6,9 +6,10 @@ A replica differs from a standalone store as follows::
     Full              raised before a command is proposed; committed entries wait for disk space
     idempotency keys  expire at a log index chosen by the leader, not by time
     idle channels     deleted only by a command
+    expiry and age    measured against the time in the log, never against this node's clock alone
     applied index     stored with the data, so that entries replayed after a restart are skipped
 
-Each node trims independently. The only effect is that data beyond the retention limits may still be readable.
+Each node trims at its own pace. The only effect is that data beyond the retention limits may still be readable.
 """
 
 from __future__ import annotations
@@ -20,13 +21,16 @@ from hashlib import blake2b
 from typing import Any, Final
 
 import msgspec
+from crc32c import crc32c
 
 from relay.config.store import Store
 from relay.errors import BadBody, RelayError, Unavailable
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.interfaces.slot_commands import (
     AdoptSessions,
+    AdvanceTime,
     Appends,
+    Audit,
     Command,
     DropIdleChannels,
     ForgetKeys,
@@ -67,8 +71,14 @@ PAGES_MAX: Final = 4_294_967_294
 """SQLite's own maximum. The configured file limit is checked before a command is proposed."""
 
 PLACE: Final = "CREATE TABLE IF NOT EXISTS log_place (applied INTEGER NOT NULL, keys INTEGER NOT NULL, lives BLOB)"
-_READ: Final = "SELECT applied, keys, lives FROM log_place"
-_WRITE: Final = "UPDATE log_place SET applied = ?, keys = ?, lives = ?"
+NO_CHAIN: Final = -1
+PLACE_COLUMNS: Final = {"time_ms": 0, "chain": NO_CHAIN}
+"""The columns of ``log_place`` that older files lack, with their initial values."""
+SET_BACK_MS: Final = 60_000
+"""The log's time moves backwards only by more than this, which means that the cluster's clocks have been corrected."""
+_READ: Final = "SELECT applied, keys, lives, time_ms, chain FROM log_place"
+_WRITE: Final = "UPDATE log_place SET applied = ?, keys = ?, lives = ?, time_ms = ?, chain = ?"
+_EXPIRED_VALUES: Final = "DELETE FROM last_values WHERE expires_ms > 0 AND expires_ms <= ?"
 _incarnations: Final = msgspec.msgpack.Decoder(list[tuple[int, int]])
 _pack: Final = msgspec.msgpack.Encoder().encode
 
@@ -100,6 +110,17 @@ class ReplicaIdempotencyKeys(IdempotencyKeys):
         return self._count
 
 
+class LogAgeClock(AgeClock):
+    """Measures ages against the time in the log. A step of the node's own clock can only delay expiry further."""
+
+    def __init__(self, log_ms: Callable[[], int], local: AgeClock) -> None:
+        super().__init__(log_ms, log_ms)
+        self._local = local
+
+    def before_ms(self, length_ms: int) -> int:
+        return min(super().before_ms(length_ms), self._local.before_ms(length_ms))
+
+
 class UnlimitedSpace(FreeSpace):
     """A ``FreeSpace`` that never rejects a write, because a committed entry must be applied.
 
@@ -123,10 +144,11 @@ class EntryOp(Op):
         batch, result, error: The outcome.
     """
 
-    __slots__ = ("batch", "command", "done", "error", "index", "result", "taken")
+    __slots__ = ("batch", "command", "data", "done", "error", "index", "result", "taken")
 
     def __init__(self, index: int, data: bytes, done: Callable[[EntryOp], object]) -> None:
         self.index = index
+        self.data = data
         self.command: Command | None = None
         self.batch: list[Any] = []
         self.result: object = None
@@ -143,6 +165,11 @@ class EntryOp(Op):
             if type(self.command.operation) in KEYED:
                 keyed = any(each.key for each in self.batch)
         super().__init__(len(data), len(self.batch) or 1, keyed=keyed)
+
+    @property
+    def is_audit(self) -> bool:
+        """Whether the entry asks for a digest of the state that follows it."""
+        return self.command is not None and type(self.command.operation) is Audit
 
     def keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
         assert self.command is not None
@@ -165,25 +192,12 @@ class EntryOp(Op):
         self.done(self)
 
 
-class RestoreOp(Op):
-    """Replaces the whole database with the one that ``copy()`` opens."""
-
-    __slots__ = ("copy", "done")
-
-    def __init__(self, copy: Callable[[], sqlite3.Connection], done: Callable[[], object]) -> None:
-        super().__init__(0, 1)
-        self.copy = copy
-        self.done = done
-
-    def complete(self) -> None:
-        self.done()
-
-
 class ReplicaWriter(SqliteWriter):
     """A ``SqliteWriter`` that executes replicated commands deterministically.
 
     Attributes:
         applied: The index of the last entry that is in the file or in the current transaction.
+        time_ms: The latest time in the log, or 0 if there has been none.
     """
 
     keys_class = ReplicaIdempotencyKeys
@@ -196,7 +210,9 @@ class ReplicaWriter(SqliteWriter):
     ) -> None:  # fmt: skip
         self._epoch_seed = b""  # epoch seed, identifying the current command
         self._begun = 0  # channels created by the current command
-        super().__init__(connection, path, options, now_ms, self._fresh, marks, past)
+        self.time_ms = 0
+        self._chain = NO_CHAIN  # a running checksum of the entries since the first audit
+        super().__init__(connection, path, options, self._log_ms, self._fresh, marks, LogAgeClock(self._log_ms, past))
         self.stopping = threading.Event()
         self._lost = False
         self.applied = 0
@@ -205,19 +221,6 @@ class ReplicaWriter(SqliteWriter):
         """The last command number of each proposer incarnation, most recently active last."""
         self._read_place()
 
-    def run(self, ops: Sequence[Op]) -> None:
-        """Execute ``ops`` in order. Restores run between transactions. If the disk is full, wait for space."""
-        batch: list[Op] = []
-        for op in ops:
-            if isinstance(op, RestoreOp):
-                self._store(batch)
-                batch = []
-                self._restore(op)
-            else:
-                batch.append(op)
-        if batch or not ops:
-            self._store(batch)
-
     def perform(self, op: EntryOp) -> bool:
         """Apply an entry in the current transaction, and return whether its command was executed.
 
@@ -225,6 +228,8 @@ class ReplicaWriter(SqliteWriter):
         could not be decoded.
         """
         self.applied = self.keys.index = op.index
+        if self._chain != NO_CHAIN:
+            self._chain = crc32c(op.data, self._chain)
         command = op.command
         if command is None:
             return False
@@ -239,6 +244,11 @@ class ReplicaWriter(SqliteWriter):
         operation = command.operation
         if type(operation) is Appends:
             self.channels.append(op.batch)
+        elif type(operation) is AdvanceTime:
+            self._advance(operation.now_ms)
+        elif type(operation) is Audit:
+            self._advance(operation.now_ms)
+            self._chain = max(self._chain, 0)
         elif type(operation) is PurgeChannel:
             self.channels.purge(operation.realm, operation.channel)
         elif type(operation) is DropIdleChannels:
@@ -268,6 +278,15 @@ class ReplicaWriter(SqliteWriter):
             op.result = sessions.adopt(self, operation)
         return True
 
+    def _log_ms(self) -> int:
+        return self.time_ms
+
+    def _advance(self, now_ms: int) -> None:
+        if not self.time_ms - SET_BACK_MS <= now_ms <= self.time_ms:
+            self.time_ms = now_ms
+        self._connection.execute(_EXPIRED_VALUES, (self.time_ms,))
+        self.trimmer.tick()
+
     def _import(self, part: Import) -> None:
         """Import history that a node stored before it joined the cluster."""
         retention = Retention(*part.retention)
@@ -285,7 +304,7 @@ class ReplicaWriter(SqliteWriter):
         else:
             self.channels.append(publications)
 
-    def _store(self, ops: Sequence[Op]) -> None:
+    def run(self, ops: Sequence[Op]) -> None:
         """Write ``ops`` in one transaction, retrying while the disk is full or the file is locked."""
         while not self._lost:
             error = self._attempt(ops, "")
@@ -305,35 +324,14 @@ class ReplicaWriter(SqliteWriter):
         for op in ops:
             op.fail(Unavailable("the node is stopping"))
 
-    def _restore(self, op: RestoreOp) -> None:
-        connection = self._connection
-        moment = connection.execute("SELECT ifnull(max(value), 0) FROM counters WHERE name = 'moment'").fetchone()[0]
-        copy = op.copy()
-        try:
-            copy.backup(connection)
-        finally:
-            copy.close()
-        for statement in sessions.TABLES:  # the snapshot may come from an earlier version
-            connection.execute(statement)
-        # The checkpointer needs moments to increase, whatever the other node's moment was.
-        connection.execute("REPLACE INTO counters VALUES ('moment', ?)", (moment + 1,))
-        self.channels.rolled_back()
-        self.queues.rolled_back()
-        self.budget.bytes = 0
-        self.budget.realms.clear()
-        self.names.rolled_back()
-        self.names.count()
-        self.keys.ended(committed=False)
-        self.room.ask()
-        self._read_place()
-
     def _fresh(self, size: int) -> bytes:
         self._begun += 1
         return blake2b(b"%b.%x" % (self._epoch_seed, self._begun), digest_size=size).digest()
 
     def _note(self) -> None:
         if self.applied != self._noted:
-            self._connection.execute(_WRITE, (self.applied, self.keys.over, _pack(list(self._incarnations.items()))))
+            lives = _pack(list(self._incarnations.items()))
+            self._connection.execute(_WRITE, (self.applied, self.keys.over, lives, self.time_ms, self._chain))
             self._noted = self.applied
 
     def _roll_back(self) -> None:
@@ -344,6 +342,6 @@ class ReplicaWriter(SqliteWriter):
             raise StoreFailed(f"{self._path}: {error}") from error
 
     def _read_place(self) -> None:
-        self.applied, self.keys.over, lives = self._connection.execute(_READ).fetchone()
+        self.applied, self.keys.over, lives, self.time_ms, self._chain = self._connection.execute(_READ).fetchone()
         self._noted = self.applied
         self._incarnations = dict(_incarnations.decode(lives)) if lives else {}

@@ -42,6 +42,7 @@ _HELD_QUEUE: Final = (
 _HELD_MESSAGES: Final = _HELD_QUEUE.format(table="messages", overhead=OVERHEAD_BYTES)
 _HELD_DEAD: Final = _HELD_QUEUE.format(table="dead", overhead=OVERHEAD_BYTES)
 
+REFERENCE_COUNTS: Final = "frame {} has a wrong reference count"
 MISTAKES: Final = {
     "channel {} has a wrong publication count or size": (
         "SELECT c.channel FROM channels c LEFT JOIN (SELECT realm, channel, count(*) AS n, sum(length(frame)) AS size,"
@@ -91,7 +92,7 @@ MISTAKES: Final = {
         " FROM queue_names UNION ALL SELECT max(id) FROM realms)"
         " HAVING max(number) >= (SELECT value FROM counters WHERE name = 'number')"
     ),
-    "frame {} has a wrong reference count": (
+    REFERENCE_COUNTS: (
         "SELECT id FROM session_frames LEFT JOIN"
         " (SELECT frame AS id, count(*) AS wanted FROM session_messages GROUP BY frame) USING (id)"
         " WHERE refs <> ifnull(wanted, 0)"

@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from relay.cluster.clock import ClusterClock
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.slots.history import SlotHistory
@@ -21,6 +22,7 @@ from relay.store.sqlite.replica.store import SqliteReplica
 from relay.test.support.clusters.group_cluster import STEP_S, GroupCluster
 
 NOW_MS = 1_700_000_000_000
+CLOCKS_S = 0.25
 COMMAND_BYTES_MAX = 32_768
 SLOT_OPTIONS = SlotOptions(8.0, COMMAND_BYTES_MAX, 30.0, 1000, 4 << 20, 3600.0)
 
@@ -63,9 +65,20 @@ class SlotNode:
         self.refused: list[str] = []
         self.keys = KeyValueClient(machine, member.group(), clock, write_timeout_s=8.0)
 
+        self.time = ClusterClock(node, lambda: cluster.system_s(node), lambda: cluster.ahead_s)
+
+        def compare_clocks() -> None:
+            self.time.compare(member.group().status().voters or cluster.groups.founders)
+            for other in cluster.groups.members:
+                if other != node and cluster.groups.joined(node, other):
+                    self.time.met(other, [f"clock {int(cluster.system_s(other) * 1000)}"])
+            clock.callLater(CLOCKS_S, compare_clocks)
+
+        compare_clocks()
+
         def open_view(number: int) -> TimedView:
             path = os.path.join(cluster.directory, str(node), f"{number}.db")
-            view = TimedView(path, cluster.options, cluster.now_ms, on_fatal=member.fatal.append)
+            view = TimedView(path, cluster.options, self.now_ms, on_fatal=member.fatal.append)
             view.later = clock.callLater
             view.open()
             self.views.append(view)
@@ -79,7 +92,7 @@ class SlotNode:
         dice = cluster.groups.dice
         self.slots = SlotManager(
             clock, open_view, _never, told, lambda: dice.getrandbits(63), cluster.slot_options,
-            self.refused.append, lambda: None, lambda: NOW_MS / 1000 + cluster.ahead_s,
+            self.refused.append, lambda: None, self.time,
         )  # fmt: skip
         self.history = SlotHistory(self.slots, COMMAND_BYTES_MAX)
         self.queues = SlotQueues(self.slots, COMMAND_BYTES_MAX)
@@ -89,6 +102,10 @@ class SlotNode:
             member.groups, member.stores, self.keys, lambda: log.counters.segments * log.options.segment_bytes,
             lambda voters: cluster.importers,
         )  # fmt: skip
+
+    def now_ms(self) -> int:
+        """Return the time that this node uses."""
+        return int(self.time.now() * 1000)
 
     def close(self) -> None:
         """Simulate a crash, which loses the pending writes."""
@@ -111,6 +128,8 @@ class SlotCluster:
         self.retention = Retention(1000)
         self.ahead_s = 0.0
         """How far the nodes' clocks have been set forward."""
+        self.skew_s: dict[int, float] = {}
+        """How far the system clocks of single nodes are ahead."""
         self.groups = GroupCluster(nodes, seed=seed, machine=KeyValueMachine, **options)
         self.nodes = {node: SlotNode(self, node) for node in self.groups.members}
         self.until(lambda: all(self.ready(node) for node in self.groups.founders))
@@ -123,6 +142,10 @@ class SlotCluster:
     def now_ms(self) -> int:
         """Return the nodes' wall-clock time."""
         return NOW_MS + int(self.ahead_s * 1000)
+
+    def system_s(self, node: int) -> float:
+        """Return the time that a node's system clock shows."""
+        return self.now_ms() / 1000 + self.skew_s.get(node, 0.0)
 
     def until(self, wanted: Callable[[], object], seconds: float = 20.0) -> Any:
         """Advance the clock until ``wanted()`` is true, and return its value."""

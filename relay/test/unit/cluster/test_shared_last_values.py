@@ -95,12 +95,14 @@ class Slots(SynchronousTestCase):
         back = Node(cluster, away).begin()
         cluster.until(lambda: back.known.get("c") == b"2")
 
-    def test_expired_value_is_evicted_locally(self) -> None:
-        """A node forgets what has expired by itself, unless there is a newer one."""
+    def test_expired_value_is_deleted_by_the_log(self) -> None:
+        """A value is deleted when the cluster's time has passed its expiry, not when one node says so."""
         node = Node(self.cluster, 1).begin()
         node.keep(value("old", b"1", NOW_MS + 5), value("new", b"1", NOW_MS + 5))
-        node.keep(value("new", b"2", NOW_MS + 9))
-        node.keep(value("old", b"", NOW_MS + 5), value("new", b"", NOW_MS + 5))
+        node.keep(value("new", b"2", NOW_MS + 9000))
+        node.keep(value("old", b"", NOW_MS + 5), value("new", b"", NOW_MS + 9000))
+        self.cluster.ahead_s = 1.0
+        self.cluster.groups.run(3.5)
         again = Node(self.cluster, 1).begin()
         self.cluster.until(lambda: again.begun)
         self.assertEqual(again.known, {"new": b"2"})

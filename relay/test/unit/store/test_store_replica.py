@@ -170,14 +170,13 @@ class ViewTests(SynchronousTestCase):
         log = self.log()
         view, other = self.view(), self.view()
         self.apply(view, log)
-        view.copy()
-        chunks = [*view.copied()]
-        self.assertFalse(os.path.exists(f"{view.path}.copy"))
+        chunks = [*view.export(0)]
+        self.assertFalse(any(".copy" in each for each in os.listdir(os.path.dirname(view.path))))
         first = Log()
         first.add(appends_of([append(b"else", "d")]), 2)
         self.apply(other, first)
         cut = [b"".join(chunks)[at : at + 1000] for at in range(0, sum(map(len, chunks)), 1000)]
-        self.assertEqual(other.restore(iter(cut), 2, lambda: None), len(log.entries) + 1)
+        self.assertEqual(other.restore(iter(cut), 2), (len(log.entries) + 1, True))
         for each in ("c", "c1"):
             self.assertEqual(self.page(other, each), self.page(view, each))
         self.assertEqual(self.page(other, "d").last, 0)
@@ -185,7 +184,7 @@ class ViewTests(SynchronousTestCase):
         for each_view in (view, other):
             (entry,) = self.apply(each_view, log)
             self.assertEqual(entry.batch[0].offset, 21)
-        self.assertEqual(other.restore(iter(cut), len(log.entries) + 1, lambda: None), len(log.entries) + 1)
+        self.assertEqual(other.restore(iter(cut), len(log.entries) + 1), (len(log.entries) + 1, False))
         self.assertEqual(self.page(other).last, 21)
 
     def test_import_commands_of_earlier_releases_are_applied(self):

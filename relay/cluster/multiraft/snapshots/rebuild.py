@@ -1,0 +1,72 @@
+"""Replaces the state of a damaged or diverged replica with a copy from a sound one.
+
+::
+
+    the state machine reports damage ─▶ it applies nothing, and its node gives up the leadership
+        ─▶ REBUILD to one voter after another ─▶ an ordinary snapshot transfer ─▶ applying resumes after the copy
+
+The replica keeps voting and appending meanwhile, because its log is intact. The exception is a log that conflicts with
+the leader's below the commit index (``Replica.forked``), which the snapshot must replace too.
+"""
+
+from __future__ import annotations
+
+from relay.cluster.feature_level import LEVEL_1
+from relay.cluster.links.frames import RebuildRequest
+from relay.cluster.multiraft.replica import Replica
+from relay.cluster.multiraft.snapshots.builder import SnapshotHost
+from relay.cluster.multiraft.snapshots.receiver import SnapshotReceiver
+from relay.cluster.multiraft.snapshots.sender import SnapshotSender
+from relay.cluster.raft.types import LEADER, MSG_SNAP, Message, Snapshot
+
+
+class Rebuilder:
+    """Requests copies for one group's replica, and serves the requests of the other replicas."""
+
+    __slots__ = ("_attempts", "_host", "_receiver", "_replica", "_sender")
+
+    def __init__(
+        self, replica: Replica, host: SnapshotHost, sender: SnapshotSender, receiver: SnapshotReceiver
+    ) -> None:
+        self._replica = replica
+        self._host = host
+        self._sender = sender
+        self._receiver = receiver
+        self._attempts = 0
+
+    def poll(self) -> None:
+        """If the replica needs a copy, take the next step towards one. Call this once per election timeout."""
+        replica, host = self._replica, self._host
+        if replica.filed is None or not (replica.filed.needed_index or replica.forked):
+            self._attempts = 0
+            return
+        raft = replica.raw.raft
+        voters = [node for node in sorted(raft.configuration.incoming) if node != host.node]
+        voters = [node for node in voters if host.out.linked_to(node)]
+        if not voters or self._receiver.busy:
+            return
+        # The first choice may be damaged too, or busy. It gets several chances, because a large copy takes a while.
+        node = voters[self._attempts // host.options.rebuild_attempts % len(voters)]
+        self._attempts += 1
+        index = max(replica.filed.needed_index, replica.applier.index)
+        if raft.role == LEADER:
+            replica.wake()
+            replica.raw.transfer_leadership(node)
+            host.mark(replica)
+        elif host.level.allows(LEVEL_1):
+            if replica.forked:
+                node, index = raft.lead, raft.log.last_index + 1
+            host.out.send_rebuild(node, RebuildRequest(replica.number, index, replica.forked))
+
+    def requested(self, node: int, request: RebuildRequest) -> None:
+        """Send ``node`` a copy, if this replica is sound and recent enough. Otherwise that node asks again."""
+        replica = self._replica
+        raft, index = replica.raw.raft, replica.applier.index
+        if replica.filed is None or replica.filed.needed_index or node not in raft.progress:
+            return
+        if index >= request.index and not self._sender.is_sending_to(node):
+            snapshot = Snapshot(b"", index, raft.log.term(index), raft.configuration.conf_state())
+            state_only = not (request.forked and raft.role == LEADER)
+            self._sender.send(Message(MSG_SNAP, node, self._host.node, raft.term, reject=state_only, snapshot=snapshot))
+        elif request.forked:
+            replica.pad_log(request.index)

@@ -1,0 +1,36 @@
+"""Finds out whether a replica has data that is due to expire, so that an idle Raft group need not log the time."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+from relay.store.memory.queues import EXPIRED_GRACE_MS
+from relay.store.sqlite.retention import SWEEP_CHANNELS
+
+INDEX: Final = "CREATE INDEX IF NOT EXISTS last_values_expiring ON last_values (expires_ms) WHERE expires_ms > 0"
+
+_EXPIRING: Final = "SELECT " + " OR ".join(
+    f"EXISTS (SELECT 1 FROM {table} WHERE expires_ms > 0 AND expires_ms > ?1 - {grace} AND expires_ms <= ?2 - {grace})"
+    for table, grace in (("publications", 0), ("retained", 0), ("last_values", 0), ("messages", EXPIRED_GRACE_MS))
+)
+_AGED: Final = (
+    "SELECT count(*), max(channel), realm, ifnull(sum(kept > 0 AND age_ms_max > 0 AND (SELECT at_ms FROM publications p"
+    " WHERE p.realm = page.realm AND p.channel = page.channel ORDER BY offset LIMIT 1) < ?3 - age_ms_max), 0)"
+    f" FROM (SELECT * FROM channels WHERE (realm, channel) > (?1, ?2) ORDER BY realm, channel LIMIT {SWEEP_CHANNELS})"
+    " page GROUP BY realm ORDER BY realm"
+)
+
+
+class ExpirySearch:
+    """Checks all expiry times at each step, and the ages of the next batch of channels."""
+
+    def __init__(self) -> None:
+        self._after = (0, 0)
+
+    def step(self, connection: sqlite3.Connection, log_ms: int, now_ms: int) -> bool:
+        """Return whether something is due at ``now_ms``. ``log_ms`` is the latest time in the log."""
+        realms = connection.execute(_AGED, (*self._after, now_ms)).fetchall()
+        more = sum(count for count, *_ in realms) == SWEEP_CHANNELS
+        self._after = (realms[-1][2], realms[-1][1]) if more else (0, 0)
+        return any(aged for *_, aged in realms) or bool(connection.execute(_EXPIRING, (log_ms, now_ms)).fetchone()[0])

@@ -1,0 +1,91 @@
+"""Tests that a replica's file cannot change unnoticed, and that its threads survive its replacement."""
+
+import contextlib
+import os
+import sqlite3
+from pathlib import Path
+from queue import SimpleQueue
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.store import Store
+from relay.errors import Unavailable
+from relay.interfaces.records import DEAD, RETRY, HistoryQuery, QueuePut, QueueSettlement
+from relay.interfaces.slot_commands import Audit, appends_of, puts_of, settles_of
+from relay.store.sqlite.file import PAGE_BYTES
+from relay.store.sqlite.replica.store import SqliteReplica
+from relay.store.sqlite.replica.verification import digest_of, verify
+from relay.test.unit.store.test_store_replica import NOW_MS, Log, append
+
+
+class VerificationTests(SynchronousTestCase):
+    def view(self, path):
+        view = SqliteReplica(path, Store(), lambda: NOW_MS, on_fatal=self.fail)
+        view.open()
+        self.addCleanup(view.stop)
+        return view
+
+    def apply(self, view, log):
+        for index, data in enumerate(log.entries, 2):
+            if index > view.place:
+                view.apply(index, data, id)
+        view.run_once()
+
+    def test_no_lost_page_write_goes_unnoticed(self):
+        """If any one page keeps its old contents, the file fails verification or has another digest."""
+        log, view = Log(), self.view(os.path.join(self.mktemp(), "2.db"))
+        log.add(appends_of([append(b"%d" % number, f"c{number % 3}") for number in range(40)]))
+        log.add(puts_of([QueuePut("r", "q", bytes(900), NOW_MS) for _ in range(10)]))
+        log.add(Audit(NOW_MS))
+        self.apply(view, log)
+        view.stop()
+        before = Path(view.path).read_bytes()
+        log.add(appends_of([append(bytes(900), "c0") for _ in range(5)]))
+        log.add(settles_of([QueueSettlement("r", "q", 1, RETRY, 2, NOW_MS), QueueSettlement("r", "q", 9, DEAD, 1)]))
+        view = self.view(view.path)
+        self.apply(view, log)
+        digest = digest_of(view.writer.connection)
+        view.stop()
+        after = Path(view.path).read_bytes()
+        pages = [slice(at, at + PAGE_BYTES) for at in range(0, len(before), PAGE_BYTES)]
+        unnoticed = []
+        for page in (each for each in pages if before[each] != after[each]):
+            path = Path(self.mktemp())
+            path.write_bytes(after[: page.start] + before[page] + after[page.stop :])
+            with contextlib.closing(sqlite3.connect(path)) as connection, contextlib.suppress(sqlite3.Error):
+                verify(connection)
+                if digest_of(connection) == digest:
+                    unnoticed.append(before[page])
+        # The page with the file's change counter holds nothing that is replicated.
+        self.assertEqual([b"moment" in each for each in unnoticed], [True])
+
+    def test_a_running_replica_is_replaced(self):
+        log, calls = Log(), SimpleQueue()
+        log.add(appends_of([append(b"pay-100")]))
+        sound, view = (self.view(os.path.join(self.mktemp(), "2.db")) for _ in range(2))
+        for each in (sound, view):
+            self.apply(each, log)
+        view.writer.connection.execute("UPDATE publications SET frame = CAST('pay-900' AS BLOB)")
+        view.start(lambda *call: calls.put(call))
+
+        def wait(start):
+            found = []
+            start(lambda *result: found.append(result))
+            while not found:
+                function, *arguments = calls.get(timeout=30)
+                function(*arguments)
+            return found[0]
+
+        def read():
+            return wait(lambda done: view.history.read(HistoryQuery("r", "c", limit=9), done))[0]
+
+        self.addCleanup(wait, lambda done: view.stop().addCallback(done))
+        self.assertIsInstance(read().error, Unavailable)
+        self.assertRaises(Unavailable, list, view.export(2))
+        incoming = view.receive()
+        for chunk in sound.export(2):
+            incoming.write(chunk)
+        self.assertEqual(view.restore([incoming.commit()], 2), (2, True))
+        log.add(appends_of([append(b"next")]))
+        wait(lambda done: view.apply(3, log.entries[1], done))
+        self.assertEqual([each.frame for each in read().publications], [b"pay-100", b"next"])
