@@ -66,7 +66,7 @@ class Limits(Section, frozen=True, kw_only=True):
     ] = 10_000
     patterns_max: Annotated[
         Positive, Meta(description="pattern subscriptions, and separately pattern registrations")
-    ] = 256
+    ] = 1024
     pending_pulls_max: Annotated[
         Positive, Meta(description="calls (pulls) awaiting a reply, in each direction")
     ] = 10_000

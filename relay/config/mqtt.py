@@ -39,6 +39,9 @@ class Mqtt(Section, frozen=True, kw_only=True):
         Annotated[int, Meta(gt=0, le=U16)],
         Meta(description="unacknowledged QoS 1 and 2 messages sent to one client; a client may ask for fewer"),
     ] = 100
+    in_flight_bytes_max: Annotated[
+        Positive, Meta(description="total size of these messages at which relay waits for an acknowledgement")
+    ] = 4_194_304
     waiting_max: Annotated[
         Positive,
         Meta(

@@ -89,6 +89,19 @@ def _covers(permission: tuple[str, ...], wanted: list[str], literal: bool = Fals
     return len(permission) == len(wanted)
 
 
+def intersect(one: str, other: str) -> str:
+    """Return the pattern for the names that both patterns match, or "" if there are none."""
+    ones, others = one.split("."), other.split(".")
+    common: list[str] = []
+    for index, (mine, theirs) in enumerate(zip(ones, others, strict=False)):
+        if "**" in (mine, theirs):
+            return ".".join(common + (others if mine == "**" else ones)[index:])
+        if mine != theirs and "*" not in (mine, theirs):
+            return ""
+        common.append(theirs if mine == "*" else mine)
+    return ".".join(common) if len(ones) == len(others) else ""
+
+
 class Rule:
     """The compiled patterns for one action. ``all`` and ``none`` are set when the result does not depend on the name.
     """
@@ -120,6 +133,15 @@ class Rule:
             if len(name) <= NAME_BYTES_MAX:
                 self._verdicts[name] = verdict
         return verdict
+
+    def narrow(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
+        """Return the patterns for the allowed names among those that ``wanted`` match. None of them covers another."""
+        if all(map(self.allows, wanted)):
+            return wanted
+        parts = dict.fromkeys(intersect(".".join(own), each) for each in wanted for own in self._patterns)
+        parts.pop("", None)
+        wild = [each for each in parts if "*" in each]
+        return tuple(each for each in parts if not any(other != each and covers(other, each) for other in wild))
 
     def __str__(self) -> str:
         """List the allowed patterns, for use in error messages."""
@@ -158,6 +180,10 @@ class Permissions:
     def allows_user(self, action: Action, user: str) -> bool:
         """Return whether ``action`` (push, call, presence or bind) is allowed on ``user``."""
         return self.rules[action].allows_user(user)
+
+    def narrow(self, action: Action, wanted: tuple[str, ...]) -> tuple[str, ...]:
+        """Return the parts of the patterns ``wanted`` on which ``action`` is allowed. See ``Rule.narrow``."""
+        return self.rules[action].narrow(wanted)
 
     def denied(self, action: Action, what: str) -> Denied:
         """Build a ``Denied`` error from the message ``what`` and the patterns allowed for ``action``."""

@@ -23,6 +23,9 @@ from relay.wire.message import Message
 ENCODINGS_FROM: Final = 8
 """Lower numbers are reserved for relay's native encodings (``relay.wire.contracts``)."""
 
+PACED: Final = 0x80
+"""The write flag for data that its sender limits itself, and that therefore never makes a client a slow consumer."""
+
 _encodings = count(ENCODINGS_FROM)
 
 
@@ -42,7 +45,7 @@ class ListenerSettings(Protocol):
         """Return the Unix time in seconds."""
 
     def warn(self, cause: str, sentence: str) -> None:
-        """Log a warning, rate-limited per ``cause``."""
+        """Log a warning, rate-limited per ``cause``, and add it to the node's list of rejections."""
 
 
 class DialectOutput(Protocol):
@@ -76,6 +79,19 @@ class DialectOutput(Protocol):
         """Disconnect the client as a slow consumer, because it does not read or acknowledge its messages.
 
         The session remains resumable.
+        """
+
+    def disconnect(self, reason: int, text: str) -> None:
+        """Close the connection in the next reactor iteration, with one of ``kinds.CLOSE_REASONS``."""
+
+    def rejected(self, error: RelayError, kind: int, name: str = "") -> None:
+        """Record in the log and the node's list of rejections that the protocol rejected or dropped a message.
+
+        Errors that come from the core have already been recorded.
+
+        Args:
+            kind: The frame kind that corresponds to the message.
+            name: Its channel or other target, as the client wrote it.
         """
 
 
@@ -174,6 +190,12 @@ class DialectProtocol:
     """How long the session stays resumable, or None for the default. Read when the connection is lost."""
     busy = False
     """Whether the client has a backlog. Shared subscriptions then prefer members that have capacity."""
+    backlog_bytes = 0
+    """The size of the messages that the protocol has queued for the client. Replays wait until it is small."""
+    password_optional = False
+    """Whether to ignore the client's password on a node that has no credentials to check it against."""
+    closing: tuple[int, str] | None = None
+    """The close reason and text that were passed to ``DialectOutput.disconnect``."""
     declines = False
     """Whether the client may decline a call so that another provider gets it (``kinds.BEYOND``)."""
     wills_change = False

@@ -11,6 +11,9 @@ import msgspec
 NUMBERS_MAX: Final = 0xFFFF
 WAITING_MAX: Final = 1000
 WAITING_BYTES_MAX: Final = 16_777_216
+IN_FLIGHT_BYTES_MAX: Final = 4_194_304
+ENTRY_BYTES: Final = 128
+"""The amount that each queued frame adds to ``backlog_bytes`` on top of its size, so that small frames count too."""
 
 T = TypeVar("T")
 
@@ -22,8 +25,8 @@ class InflightWindow(Generic[T]):
     """Assigns packet numbers to frames that need an acknowledgement, and queues them while the window is full.
 
     Call either ``number`` or ``unnumbered`` for each session frame (each frame that the core counts for resuming), in
-    order. At most ``under_way_max`` frames are in flight at a time (MQTT's Receive Maximum). After an acknowledgement,
-    ``released`` yields the frames to send next.
+    order. At most ``under_way_max`` frames are in flight at a time (MQTT's Receive Maximum), and no further frame is
+    sent once they total ``in_flight_bytes_max``. After an acknowledgement, ``released`` yields the frames to send next.
 
     When the session resumes, the core replays its frames, starting with the oldest unacknowledged one. Frames that were
     in flight keep their numbers, and frames that needed no acknowledgement are not sent again.
@@ -35,13 +38,17 @@ class InflightWindow(Generic[T]):
         "_bytes",
         "_expected",
         "_in_flight",
+        "_in_flight_bytes",
         "_last",
         "_open",
+        "_paced",
         "_position",
         "_positions",
         "_seen",
         "_waiting",
+        "backlog_bytes",
         "full",
+        "in_flight_bytes_max",
         "under_way_max",
         "waiting_bytes_max",
         "waiting_max",
@@ -56,16 +63,23 @@ class InflightWindow(Generic[T]):
         self.under_way_max = under_way_max
         self.waiting_max = waiting_max
         self.waiting_bytes_max = waiting_bytes_max
+        self.in_flight_bytes_max = IN_FLIGHT_BYTES_MAX
+        self.backlog_bytes = 0
+        """The size of all queued frames, including ``ENTRY_BYTES`` for each."""
         self._bytes = 0
-        """The size of the queued frames, except for an expected backlog, which the session buffers itself."""
+        """The size of the queued frames that count against ``waiting_bytes_max``."""
+        self._paced = 0
+        """The number of queued frames that were paced by their sender."""
         self._expected = 0
         self._last = 0
         self._open: dict[int, int] = {}
         """Maps the position of each unacknowledged frame, in order, to its packet number (0 until it has one)."""
         self._positions: dict[int, int] = {}
-        self._waiting: deque[tuple[int, T, int]] = deque()
-        self._in_flight: set[int] = set()
-        """The positions of the frames that are in flight on this connection."""
+        self._waiting: deque[tuple[int, T, int, int, bool]] = deque()
+        """For each queued frame: its position, the frame, its size, its part of ``_bytes``, and whether it is paced."""
+        self._in_flight: dict[int, int] = {}
+        """The size of each frame that is in flight on this connection, by position."""
+        self._in_flight_bytes = 0
         self._position = 0
         self._seen = 0
         self.full = False
@@ -88,7 +102,7 @@ class InflightWindow(Generic[T]):
 
     def waiting(self) -> Iterator[T]:
         """Iterate over the queued frames."""
-        return (frame for _, frame, _ in self._waiting)
+        return (entry[1] for entry in self._waiting)
 
     def knows(self, number: int) -> bool:
         """Return whether ``number`` belongs to an unacknowledged frame."""
@@ -109,7 +123,7 @@ class InflightWindow(Generic[T]):
         for each in [each for each in self._open if each <= position]:
             number = self._open.pop(each)
             self._positions.pop(number, None)
-            self._in_flight.discard(each)
+            self._in_flight_bytes -= self._in_flight.pop(each, 0)
 
     def hand_over(self) -> Mapping[str, bytes]:
         """Serialize the state for migration to another node."""
@@ -130,7 +144,7 @@ class InflightWindow(Generic[T]):
         """Prepare for the core to replay the session frames, starting with the oldest unacknowledged one."""
         self._position = self.received
         self._waiting.clear()
-        self._bytes = 0
+        self._bytes = self._paced = self._in_flight_bytes = self.backlog_bytes = 0
         self._in_flight.clear()
         self.full = False
 
@@ -147,8 +161,12 @@ class InflightWindow(Generic[T]):
         self._seen = self._position
         return True
 
-    def number(self, frame: T, size: int = 0) -> tuple[int, bool]:
-        """Record a frame that needs an acknowledgement. ``size`` counts against the byte limit while it is queued.
+    def number(self, frame: T, size: int = 0, paced: bool = False) -> tuple[int, bool]:
+        """Record a frame that needs an acknowledgement.
+
+        Args:
+            size: The frame's size in bytes.
+            paced: Whether its sender waits for ``backlog_bytes`` to fall. Such a frame never overflows the queue.
 
         Returns:
             The packet number, and whether the frame was sent before. The number is 0 if the frame must not be written
@@ -163,13 +181,20 @@ class InflightWindow(Generic[T]):
         elif position not in self._open:
             return 0, True
         # Fast path: there is room.
-        if len(self._in_flight) < self.under_way_max and not self._waiting:
-            return self._numbered(position)
-        if len(self._waiting) < self._expected:
-            size = 0
-        self._waiting.append((position, frame, size))
-        self._bytes += size
-        self.full = len(self._waiting) > self.waiting_max + self._expected or self._bytes > self.waiting_bytes_max
+        if (
+            len(self._in_flight) < self.under_way_max and self._in_flight_bytes < self.in_flight_bytes_max
+            and not self._waiting
+        ):  # fmt: skip
+            return self._numbered(position, size)
+        expected = len(self._waiting) < self._expected
+        paced = paced and not expected
+        counted = 0 if expected or paced else size
+        self._waiting.append((position, frame, size, counted, paced))
+        self.backlog_bytes += size + ENTRY_BYTES
+        self._bytes += counted
+        self._paced += paced
+        frames_max = self.waiting_max + self._expected + self._paced
+        self.full = len(self._waiting) > frames_max or self._bytes > self.waiting_bytes_max
         return 0, False
 
     def acknowledge(self, number: int) -> bool:
@@ -178,20 +203,26 @@ class InflightWindow(Generic[T]):
         if position is None:
             return False
         del self._open[position]
-        self._in_flight.discard(position)
+        self._in_flight_bytes -= self._in_flight.pop(position, 0)
         return True
 
     def released(self) -> Iterator[tuple[int, bool, T]]:
         """Yield ``(number, sent_before, frame)`` for each queued frame that may be written now."""
-        while self._waiting and len(self._in_flight) < self.under_way_max:
-            position, frame, size = self._waiting.popleft()
-            self._bytes -= size
+        while (
+            self._waiting and len(self._in_flight) < self.under_way_max
+            and self._in_flight_bytes < self.in_flight_bytes_max
+        ):  # fmt: skip
+            position, frame, size, counted, paced = self._waiting.popleft()
+            self.backlog_bytes -= size + ENTRY_BYTES
+            self._bytes -= counted
+            self._paced -= paced
             self._expected -= self._expected > 0
             if position in self._open:
-                yield *self._numbered(position), frame
+                yield *self._numbered(position, size), frame
 
-    def _numbered(self, position: int) -> tuple[int, bool]:
-        self._in_flight.add(position)
+    def _numbered(self, position: int, size: int) -> tuple[int, bool]:
+        self._in_flight[position] = size
+        self._in_flight_bytes += size
         number = self._open[position]
         if number:
             return number, True

@@ -64,6 +64,7 @@ class DialectSpec(msgspec.Struct, frozen=True, kw_only=True):
             protocol.
         stream: Creates the protocol object for a stream, or None if streams are not supported.
         bare: Clients offer no subprotocol, even on the listener's own WebSocket path.
+        any_path: Clients that offer one of the subprotocols may connect to a path that no other protocol uses.
         star_origin: Clients send ``Origin: *``, because their original server accepts nothing else by default.
         text: WebSocket messages are text instead of binary.
         messages: Creates the protocol object for a WebSocket, or None if WebSocket is not supported.
@@ -77,6 +78,7 @@ class DialectSpec(msgspec.Struct, frozen=True, kw_only=True):
     subprotocols: tuple[str, ...] = ()
     path: str = ""
     bare: bool = False
+    any_path: bool = False
     star_origin: bool = False
     queries: tuple[str, ...] = ()
     text: bool = False
@@ -221,7 +223,7 @@ ROWS: Final[dict[str, DialectSpec]] = {
         *_wamp_rows(),
         DialectSpec(
             name="mqtt", protocol=MQTT, first=(b"\x10",), stream=_mqtt,
-            path="/mqtt", subprotocols=("mqtt", "mqttv3.1"), messages=_mqtt,
+            path="/mqtt", subprotocols=("mqtt", "mqttv3.1"), any_path=True, messages=_mqtt,
             restored=_mqtt_session,
         ),
         DialectSpec(
@@ -281,7 +283,7 @@ class SubprotocolSelector:
     first spec for that path is the default.
     """
 
-    __slots__ = ("_rows", "paths", "subprotocols")
+    __slots__ = ("_anywhere", "_rows", "paths", "subprotocols")
 
     def __init__(self, spoken: Iterable[str], path: str) -> None:
         rows = on_websocket(spoken)
@@ -290,7 +292,12 @@ class SubprotocolSelector:
             if row.path and row.path != path:
                 self._rows.setdefault(row.path, []).append(row)
         self.paths = frozenset(self._rows)
+        self._anywhere = [row for row in rows if row.any_path]
         self.subprotocols = [each for row in rows for each in row.subprotocols]
+
+    def serves(self, path: str, offered: Iterable[str] = ()) -> bool:
+        """Return whether ``path`` accepts WebSockets from a client that offers these subprotocols."""
+        return path in self.paths or self.choose(path, offered) is not None
 
     def choose(self, path: str, offered: Iterable[str], query: Iterable[str] = ()) -> tuple[DialectSpec, str] | None:
         """Return the spec and the first supported subprotocol ("" if none), or None if nothing matches.
@@ -298,7 +305,7 @@ class SubprotocolSelector:
         Args:
             query: The ``key=value`` parts of the query string.
         """
-        rows = self._rows.get(path, ())
+        rows = self._rows.get(path, self._anywhere)
         for subprotocol in offered:
             for row in rows:
                 if subprotocol in row.subprotocols:

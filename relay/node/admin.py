@@ -84,7 +84,7 @@ class AdminService(NodeService):
         self._levels = node.levels
         LoggerOperations(dispatcher, node.levels, node.reactor, hub.wall)
         DrainOperations(dispatcher, gate)
-        refusals = self.refusals = RejectionLog(hub.wall, config.api.refusals_max)
+        refusals = self.refusals = RejectionLog(hub.wall, config.api.refusals_max, hub.clock)
         hub.on_refused, gate.on_closed, gate.on_rejected = refusals.request, refusals.connection, refusals.arrival
         listeners = core.listener_contexts
         operations = NodeOperations(

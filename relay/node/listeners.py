@@ -191,6 +191,7 @@ class ListenersService(NodeService, MultiService):
             service.listener_context.carriers = self._node[TunnelService].greeting
         service.listener_context.common = self._node[AdmissionService].common
         service.listener_context.on_refused = administration.refusals.page(listener.label)
+        service.listener_context.on_dropped = administration.refusals.message
         if listener.secure is not None:
             service.listener_context.identity = load_identity(Path(config.data))
         return service

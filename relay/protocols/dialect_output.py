@@ -8,13 +8,13 @@ These classes implement ``relay.dialects.base.DialectOutput``:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from relay.core.sessions.outbox import CONTROL, LOOSE
-from relay.wire.kinds import GOODBYE
+from relay.core.sessions.outbox import AHEAD, CONTROL, LOOSE
+from relay.wire.kinds import GOODBYE, INTERNAL
 from relay.wire.websocket import PING, server_frame, server_head
 
 if TYPE_CHECKING:
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from relay.core.sessions.persistence import WriteBarrier
     from relay.core.sessions.session import Session
     from relay.dialects.base import DialectProtocol, SharedEncoding
+    from relay.errors import RelayError
+    from relay.protocols.listener_context import ListenerContext
 
 log = Logger(namespace="relay.protocols.lines")
 
@@ -32,7 +34,7 @@ COPIED_BYTES_MAX: Final = 4096
 class StreamOutput:
     """Writes a dialect's bytes to a stream without additional framing."""
 
-    __slots__ = ("_asked", "_ready", "_straight", "gate", "machine", "outbox", "session", "told")
+    __slots__ = ("_asked", "_paced", "_ready", "_straight", "address", "gate", "machine", "outbox", "session", "told")
 
     def __init__(self, machine: DialectProtocol, outbox: Outbox) -> None:
         self.machine = machine
@@ -45,7 +47,10 @@ class StreamOutput:
         """The connection's session, if it is persistent."""
         self.told: Callable[[], object] | None = None
         """Called when the dialect's state changes, if there is no persistent session."""
+        self.address = ""
         self._asked: Deferred[Any] | None = None
+        self._paced = 0
+        """``AHEAD`` while the dialect handles a paced message. Whatever it writes meanwhile is paced too."""
 
     def ask(self, question: Any) -> Deferred[Any]:
         """Send an authentication challenge, and return a Deferred that fires with the client's response."""
@@ -79,12 +84,14 @@ class StreamOutput:
             return
         if self.gate is not None and shared.message.kind == GOODBYE:
             self.gate = None  # the client will request the delayed output again
+        self._paced = flags & AHEAD
         try:
             self.machine.send(shared, key, flags)
         except Exception:  # noqa: BLE001 - a bug in one dialect must not affect other subscribers
             log.failure("the dialect {dialect} cannot write {message}",
                         dialect=self.machine.name, message=shared.message.describe())  # fmt: skip
-            self.overflow()
+            self.disconnect(INTERNAL, "the server could not write a message")
+        self._paced = 0
 
     def gone(self) -> None:
         """Release the transport after it has been lost, and notify the dialect."""
@@ -101,6 +108,7 @@ class StreamOutput:
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
         """Write a frame that consists of a header and a body, unless the write barrier delays it."""
+        flags |= self._paced
         if self.gate is not None and self.gate.holds(head, body, key, flags):
             return
         outbox = self.outbox
@@ -112,7 +120,7 @@ class StreamOutput:
         else:
             # Neither part may be dropped without the other.
             outbox.send(head)
-            outbox.send(body, None, CONTROL)
+            outbox.send(body, None, CONTROL | AHEAD)  # the transport had room, so the client is not slow yet
 
     def changed(self) -> None:
         """Report a change in the dialect's session state, so that it can be stored."""
@@ -127,6 +135,15 @@ class StreamOutput:
     def overflow(self) -> None:
         """Treat the client as a slow consumer."""
         self.outbox.overflow()
+
+    def disconnect(self, reason: int, text: str) -> None:
+        """Close the connection in the next reactor iteration. The first reason given is the one that is reported."""
+        self.machine.closing = self.machine.closing or (reason, text)
+        self.outbox.overflow()
+
+    def rejected(self, error: RelayError, kind: int, name: str = "") -> None:
+        """Record that the dialect rejected or dropped a message."""
+        cast("ListenerContext", self.machine.setting).rejected(error, kind, name, self.machine.identity, self.address)
 
 
 class WebSocketOutput(StreamOutput):
@@ -147,6 +164,7 @@ class WebSocketOutput(StreamOutput):
         return server_frame(self.opcode, frame)
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
+        flags |= self._paced
         if self.gate is not None and self.gate.holds(head, body, key, flags):
             return
         if self.whole:

@@ -200,7 +200,7 @@ class ListenerService(Service):
             if listener.transport == "quic":
                 self.contexts = TlsContexts(listener.tls, reactor, certificate_of)
             else:
-                load = partial(context_of, grpc=GRPC in listener.protocols)
+                load = partial(context_of, protocols=listener.protocols)
                 self.contexts = TlsContexts(listener.tls, reactor, load)
                 self.listener_context.tls = TLSMemoryBIOFactory(self.contexts, False, self.factory, reactor)
         self.listener_context.plain = _plain(listener)

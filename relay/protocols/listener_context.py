@@ -40,6 +40,7 @@ from relay.util.timer_wheel import TimerWheel
 if TYPE_CHECKING:
     from twisted.protocols.tls import TLSMemoryBIOFactory
 
+    from relay.errors import RelayError
     from relay.nat.ice.turn.server import TurnServer
     from relay.protocols.datagram.port import WorkerHandoff
     from relay.protocols.websocket import AutobahnFactory
@@ -144,6 +145,7 @@ class ListenerContext:
         told: The number of connections that are being sent a rejection.
         unknown: The number of connections closed because their protocol was not recognized.
         on_refused: Called with the client's address, the origin and the reason when an origin is rejected.
+        on_dropped: Records a message that a protocol adapter rejected or dropped. See ``RejectionLog.message``.
         locality: Resolves the addresses of HTTP clients.
     """
 
@@ -177,6 +179,7 @@ class ListenerContext:
     expired: int = 0
     wall: Callable[[], float] = time.time
     on_refused: Callable[[str, str, str], None] | None = None
+    on_dropped: Callable[..., None] | None = None
     locality: ClientAddressResolver = attrs.field(init=False)
     _log_throttle: LogThrottle = attrs.field(init=False)
     _warned: LogThrottle = attrs.field(init=False)
@@ -236,9 +239,16 @@ class ListenerContext:
 
     def warn(self, cause: str, sentence: str) -> None:
         """Log a warning about a client's behaviour, at most once a minute for each ``cause``."""
+        if self.on_dropped is not None:
+            self.on_dropped("protocol", sentence, self.name, logged=True)
         others = self._warned.due(cause)
         if others is not None:
             log.warn("{listener}: {sentence}{others}", listener=self.name, sentence=sentence, others=and_others(others))
+
+    def rejected(self, error: RelayError, kind: int, name: str, identity: Any, address: str) -> None:
+        """Record a message that a protocol adapter rejected or dropped. ``identity`` is None before the login."""
+        if self.on_dropped is not None:
+            self.on_dropped(error.label, str(error), self.name, kind, name, identity, address)
 
     @property
     def name(self) -> str:

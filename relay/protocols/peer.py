@@ -19,7 +19,7 @@ from zope.interface import implementer
 
 from relay.core.sessions.outbox import CONTROL, JOIN_BYTES_MAX, BufferedPeer, Outbox, WriteThroughOutbox
 from relay.dialects.base import DialectProtocol
-from relay.errors import Unsupported
+from relay.errors import Full, Unsupported
 from relay.interfaces import IPeer
 from relay.protocols.dialect_output import StreamOutput
 from relay.protocols.hang_up import has_hung_up
@@ -99,6 +99,7 @@ class Peer(BufferedPeer):
         if self.machine is not None:
             self._line = self.machine.line = self.line(self.machine, write is not None)
             self.send = self._line.send
+            self._line.address = arrival.host
             if arrival.certificate:
                 self.machine.certificate = arrival.certificate
         self._listener_context = listener_context
@@ -114,8 +115,11 @@ class Peer(BufferedPeer):
         return StreamOutput(machine, self.outbox)
 
     def queued_bytes(self) -> int:
-        """Return the number of bytes waiting in the outbox."""
-        return self.outbox.queued_bytes
+        """Return the number of bytes waiting in the outbox, in the dialect's own queue, or for a write to the store."""
+        line = self._line
+        if line is None:
+            return self.outbox.queued_bytes
+        return self.outbox.queued_bytes + line.machine.backlog_bytes + (0 if line.gate is None else line.gate.bytes)
 
     def unsent(self) -> int:
         """Return how many of the session's frames are known never to have reached the transport.
@@ -133,8 +137,8 @@ class Peer(BufferedPeer):
         """Install the core's slow-consumer callbacks. They are never called after the transport is lost."""
         if self._io is not None:
             self.outbox.on_overflow = overflowed
-            # Other protocols cannot express a gap, so it is only counted.
-            self.outbox.skip_frame = skip_frame if self.machine is None else _count_only(skip_frame)
+            # Other protocols cannot express a gap, so it is only recorded.
+            self.outbox.skip_frame = skip_frame if self._line is None else _record_only(skip_frame, self._line)
 
     def freshen(self) -> None:
         """Buffer unsent output in the outbox rather than the kernel, so that newer messages can replace older ones."""
@@ -236,11 +240,13 @@ class Peer(BufferedPeer):
         self.close(kinds.SLOW_CONSUMER)
 
 
-def _count_only(skip_frame: Callable[[int], Frame]) -> Callable[[int], bytes]:
-    """Wrap ``skip_frame`` so that dropped frames are counted, but no notice is sent to the client."""
+def _record_only(skip_frame: Callable[[int], Frame], line: StreamOutput) -> Callable[[int], bytes]:
+    """Wrap ``skip_frame`` so that dropped frames are counted and logged, but no notice is sent to the client."""
 
     def skipped(count: int) -> bytes:
         skip_frame(count)
+        error = Full("messages were dropped, because the client reads too slowly (slow.queue_bytes_max)")
+        line.rejected(error, kinds.EVENT)
         return b""
 
     return skipped

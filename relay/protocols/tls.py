@@ -13,7 +13,7 @@ connections release their record buffers (34 KB each).
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final
 
@@ -40,14 +40,18 @@ HTTP2: Final = b"h2"
 
 Browsers offer it too, but their pages are served over HTTP/1.1.
 """
+MQTT: Final = b"mqtt"
 SESSION_CONTEXT: Final = b"relay"
 """OpenSSL refuses to resume a session with client certificates when this is not set."""
 
 Stamp = tuple[tuple[int, int, int], ...]
 
 
-def context_of(options: config.Tls, grpc: bool = False) -> SSL.Context:
-    """Create an OpenSSL context for new connections, or raise a ``ConfigError`` that names the faulty file."""
+def context_of(options: config.Tls, protocols: Collection[str] = ()) -> SSL.Context:
+    """Create an OpenSSL context for new connections, or raise a ``ConfigError`` that names the faulty file.
+
+    ``protocols`` are those of the listener, which determine the ALPN names that it accepts.
+    """
     for path in (options.certificate, options.key, options.client_ca):
         if path:
             _readable(path)
@@ -59,7 +63,8 @@ def context_of(options: config.Tls, grpc: bool = False) -> SSL.Context:
     context.set_options(SSL.OP_NO_COMPRESSION | SSL.OP_NO_RENEGOTIATION | SSL.OP_CIPHER_SERVER_PREFERENCE)
     context.set_mode(SSL.MODE_RELEASE_BUFFERS)
     context.set_session_id(SESSION_CONTEXT)
-    context.set_alpn_select_callback(partial(_select, (*ALPN, HTTP2) if grpc else ALPN))
+    optional = [name for protocol, name in (("mqtt", MQTT), ("grpc", HTTP2)) if protocol in protocols]
+    context.set_alpn_select_callback(partial(_select, (*ALPN, *optional)))
     try:
         context.use_certificate_chain_file(options.certificate)
     except SSL.Error as error:

@@ -174,11 +174,13 @@ class DialectWebSocket(WebSocket):
         super().take(events)
 
 
-def denied(arrival: PendingConnection, path: str, page: str, host: str) -> tuple[int, str] | None:
+def denied(
+    arrival: PendingConnection, path: str, page: str, host: str, subprotocols: Iterable[str] = ()
+) -> tuple[int, str] | None:
     """Check a request's path, Origin and Host. Return an HTTP status and message to reject it, or None."""
     options = arrival.listener_context.listener.websocket
     websockets = arrival.listener_context.websockets
-    if websockets is None or path not in websockets.offers.paths:
+    if websockets is None or not websockets.offers.serves(path, subprotocols):
         return 404, "this path does not accept WebSocket connections"
     if not origin.allows(options.origins, page, host):
         return 403, f"pages from {page} may not connect here; websocket.origins of the listener names those that may"
@@ -229,7 +231,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
 
     def onConnect(self, request: Any) -> str | None:
         """Check the path, origin and subprotocols. Raise ``ConnectionDeny`` with an HTTP status to reject them."""
-        denial = denied(self.arrival, request.path, request.origin, request.headers.get("host", ""))
+        denial = denied(self.arrival, request.path, request.origin, request.headers.get("host", ""), request.protocols)
         if denial is not None:
             if self.listener_context.on_refused is not None and denial[0] == HTTPStatus.FORBIDDEN:
                 self.listener_context.on_refused(self.arrival.host, request.origin or "", denial[1])
@@ -424,7 +426,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         request = upgrade.read(data[:end])
         if request is not None and not (request.deflate and self._compression):
             found = self.offers.choose(request.path, request.protocols, request.query)
-            if found is not None and denied(arrival, request.path, request.origin, request.host) is None:
+            if found is not None and not denied(arrival, request.path, request.origin, request.host, request.protocols):
                 denial = located(arrival, request.headers)
                 if denial is not None:
                     arrival.listener_context.report("websocket", arrival.host, denial[1])

@@ -1,8 +1,10 @@
 """Keeps a node's recent rejections, each with its reason and a suggested fix, for ``node.refusals``.
 
-It records connections that were refused or closed by the node, requests answered with an error, cross-origin requests
-and invalid API keys. Identical rejections share one row with a count, so that a client that keeps retrying does not
-push out the others.
+It records connections that were refused or closed by the node, requests answered with an error, messages that a
+protocol adapter dropped, cross-origin requests and invalid API keys. Identical rejections share one row with a count,
+so that a client that keeps retrying does not push out the others.
+
+Rejections are also written to the log, with a rate limit.
 """
 
 from __future__ import annotations
@@ -11,22 +13,30 @@ import re
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, Literal
 
+from twisted.logger import Logger
+
 from relay.admin.schema.node import RefusalShown
+from relay.util.log_throttle import LogThrottle, SecondsClock, and_others
 from relay.util.redaction import redact
 from relay.wire import kinds
 from relay.wire.names import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
+    from relay.core.identity import Identity
     from relay.core.sessions.session import Session
     from relay.errors import RelayError
     from relay.interfaces import IPeer
     from relay.wire.message import Message
+
+log = Logger()
 
 What = Literal["connection", "request", "page", "key"]
 
 ORDINARY: Final = frozenset((kinds.NORMAL, kinds.DRAIN, kinds.KICKED, kinds.REPLACED, kinds.REVOKED, kinds.IDLE))
 """Close reasons that are not rejections."""
 TEXT_CHARS_MAX: Final = 300
+LOG_PERIOD_S: Final = 10.0
+"""Each combination of error and frame kind is logged at most once in this period."""
 
 OWN: Final = "reserved for the server"
 _SETTING: Final = re.compile(r"\b[a-z_]+(?:\.[a-z_]+)+\b")
@@ -56,9 +66,15 @@ HINTS: Final = {
 
 
 class RejectionLog:
-    """A node's most recent rejections, in at most ``count_max`` rows. ``wall`` returns the Unix time in seconds."""
+    """A node's most recent rejections, in at most ``count_max`` rows.
 
-    def __init__(self, wall: Callable[[], float], count_max: int) -> None:
+    Args:
+        wall: Returns the Unix time in seconds.
+        clock: The clock for the rate limit of the log. Without it, nothing is logged.
+    """
+
+    def __init__(self, wall: Callable[[], float], count_max: int, clock: SecondsClock | None = None) -> None:
+        self._log_throttle = None if clock is None else LogThrottle(clock, LOG_PERIOD_S)
         self._wall = wall
         self.count_max = count_max
         self._rows: dict[tuple[str, ...], RefusalShown] = {}
@@ -75,6 +91,17 @@ class RejectionLog:
             "request", error.label, str(error), name=message.name, kind=kinds.KINDS.get(message.kind, ""),
             user=session.user, session=session.id, realm=session.realm.name,
             address="" if peer is None else peer.address, listener="" if peer is None else peer.listener,
+        )  # fmt: skip
+
+    def message(
+        self, label: str, text: str, listener: str, kind: int = 0, name: str = "", identity: Identity | None = None,
+        address: str = "", logged: bool = False,
+    ) -> None:  # fmt: skip
+        """Record a message that a protocol adapter rejected or dropped without involving the core."""
+        self.note(
+            "request", label, text, name=name, kind=kinds.KINDS.get(kind, ""), address=address, listener=listener,
+            user="" if identity is None else identity.user, realm="" if identity is None else identity.realm,
+            logged=logged,
         )  # fmt: skip
 
     def connection(self, peer: IPeer, session: Session | None, reason: int, text: str) -> None:
@@ -106,12 +133,25 @@ class RejectionLog:
 
     def note(
         self, what: What, label: str, text: str, *, name: str = "", kind: str = "", user: str = "", session: str = "",
-        realm: str = "", address: str = "", listener: str = "",
+        realm: str = "", address: str = "", listener: str = "", logged: bool = False,
     ) -> None:  # fmt: skip
-        """Record a rejection. ``label`` is the error's name, and ``name`` is the channel or other target involved."""
+        """Record a rejection.
+
+        Args:
+            label: The error's name.
+            name: The channel or other target involved.
+            logged: Whether the caller writes its own line to the log.
+        """
         text, now_ms = redact(text[: 2 * TEXT_CHARS_MAX])[:TEXT_CHARS_MAX], int(self._wall() * 1000)
         # A rejected client chose these, and their length may be the very reason for the rejection.
         name, user, realm = name[:NAME_BYTES_MAX], user[:NAME_BYTES_MAX], realm[:NAME_BYTES_MAX]
+        others = None if logged or self._log_throttle is None else self._log_throttle.due((what, label, kind))
+        if others is not None:
+            log.info(
+                "{subject} rejected ({label}): {text!r}; name {name!r}, user {user!r}, address {address}{others}",
+                subject=kind or what, label=label, text=text, name=name, user=user, address=address or "local",
+                others=and_others(others),
+            )  # fmt: skip
         key = (what, label, text, name, user or address, realm)
         before = self._rows.pop(key, None)
         self._number += 1

@@ -23,7 +23,8 @@ class AnonymousAuthenticator:
     """Accepts clients that present neither a token nor a password.
 
     A client whose credentials could not be verified is never downgraded to anonymous, because it expects to be logged
-    in.
+    in. The exception is a protocol whose devices send a factory-default password (``password_optional``), on a node
+    that has no credentials at all.
 
     Args:
         config: The node's settings. ``enabled`` applies only to listeners without an ``anonymous`` section.
@@ -59,8 +60,10 @@ class AnonymousAuthenticator:
     def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
         """Return an anonymous identity in the realm named by ``hello``, or by default in the listener's realm."""
         settings, public = self._by_listener.get(peer.listener, self._default)
-        if hello.token or hello.password or not settings.enabled:
+        if hello.token or not settings.enabled or (hello.password and self._has_credentials):
             return None
+        if hello.password and not (peer.machine is not None and peer.machine.password_optional):
+            raise Declined("a password was sent, but this node has no passwords configured; connect without one")
         if not public and not peer.local:
             raise Declined(
                 "a token or password is needed; without one the server accepts only clients on its own machine "

@@ -420,8 +420,12 @@ class Connection(TimerEntry):
             self._pace.use(limits)
 
     def overflowed(self) -> None:
-        """Close a slow consumer. The close is deferred because this is called in the middle of a delivery."""
-        self._gate.hub.clock.callLater(0, self.close, kinds.SLOW_CONSUMER)
+        """Close a slow consumer, or a connection that its protocol adapter has asked to close.
+
+        The close is deferred because this is called in the middle of a delivery.
+        """
+        closing = None if self.peer.machine is None else self.peer.machine.closing
+        self._gate.hub.clock.callLater(0, self.close, *(closing or (kinds.SLOW_CONSUMER,)))
 
 
 class LossyConnection(Connection):

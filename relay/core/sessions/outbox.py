@@ -32,6 +32,7 @@ from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
 from relay.config import Slow
+from relay.dialects.base import PACED
 from relay.wire.kinds import UNRELIABLE
 
 JOIN_BYTES_MAX: Final = 65_536
@@ -50,8 +51,8 @@ DROPPABLE: Final = 0x20
 
 POLICIES: Final = {"disconnect": DISCONNECT, "drop_oldest": DROP_OLDEST, "latest": LATEST}
 
-AHEAD: Final = 0x80
-"""Marks replayed data that the core paces itself. It does not count towards the slow-consumer limit."""
+AHEAD: Final = PACED
+"""Marks data that its sender paces (``relay.core.sessions.pacing``), which is exempt from the slow-consumer limit."""
 
 EACH: Final = 0x100
 """Marks an event from a history, which is conflated only under the ``latest`` policy."""

@@ -92,7 +92,7 @@ core_state: Final = msgspec.msgpack.Decoder(PersistedState).decode
 class WriteBarrier:
     """Holds back a connection's output until the state that it depends on has been stored."""
 
-    __slots__ = ("_frames", "_open", "_stored", "line", "until")
+    __slots__ = ("_frames", "_open", "_stored", "bytes", "line", "until")
 
     def __init__(self, stored: SessionPersistence, line: Any) -> None:
         self._stored = stored
@@ -100,12 +100,15 @@ class WriteBarrier:
         self._open = False
         self.line = line
         self.until = 0
+        self.bytes = 0
+        """The size of the buffered frames."""
 
     def holds(self, *frame: Any) -> bool:
         """Buffer ``frame`` and return True if it has to wait for the store."""
         if self._open or self.until <= self._stored.done:
             return False
         self._frames.append((self.until, frame))
+        self.bytes += len(frame[0]) + len(frame[1])
         return True
 
     def release(self) -> None:
@@ -113,7 +116,9 @@ class WriteBarrier:
         self._open = True
         try:
             while self._frames and self._frames[0][0] <= self._stored.done:
-                self.line.write(*self._frames.popleft()[1])
+                frame = self._frames.popleft()[1]
+                self.bytes -= len(frame[0]) + len(frame[1])
+                self.line.write(*frame)
         finally:
             self._open = False
 

@@ -21,6 +21,8 @@ from relay.wire.names import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from relay.config.mqtt import Mqtt
+    from relay.dialects.base import DialectOutput
+    from relay.errors import RelayError
 
 ID_BYTES: Final = 12
 KEEP_ALIVE_FACTOR: Final = 1.5
@@ -28,6 +30,8 @@ KEEP_ALIVE_FACTOR: Final = 1.5
 FOR_EVER: Final = 0xFFFF_FFFF
 TOKEN: Final = "relay-token"
 """The authentication method that lets a client refresh its JSON Web Token without reconnecting."""
+BRIDGE_STATE: Final = "$SYS/broker/connection/"
+"""The prefix of the topics on which a Mosquitto bridge reports its state, including in its will."""
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
 
 
@@ -137,7 +141,8 @@ class PreConnackBuffer:
     gate: Any = None
     session: Any = None
 
-    def __init__(self) -> None:
+    def __init__(self, line: DialectOutput) -> None:
+        self._line = line
         self.frames: list[bytes] = []
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
@@ -156,6 +161,14 @@ class PreConnackBuffer:
 
     def overflow(self) -> None:
         """Do nothing. Output before CONNACK is bounded by the amount of input read."""
+
+    def disconnect(self, reason: int, text: str) -> None:
+        """Close the connection."""
+        self._line.disconnect(reason, text)
+
+    def rejected(self, error: RelayError, kind: int, name: str = "") -> None:
+        """Record a rejected packet."""
+        self._line.rejected(error, kind, name)
 
 
 def text_or_none(data: bytes) -> str:

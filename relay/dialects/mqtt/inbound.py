@@ -7,12 +7,18 @@
 A packet is acknowledged once the core has accepted it, which for a durable channel means that it is on disk.
 Acknowledgements are sent in packet order. A QoS 2 message is forwarded immediately, and its packet ID is remembered
 until PUBREL to detect duplicates.
+
+MQTT 5 reports a failure in the acknowledgement. MQTT 3 cannot, so the failure decides what happens:
+
+    temporary, or the outcome is unknown    the connection closes without an acknowledgement, and the client resends
+    permanent                               the packet is acknowledged and dropped, or the client would resend forever
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from relay.dialects.length_prefixed import error_text
 from relay.dialects.mqtt import codec as wire
 from relay.dialects.mqtt import codes
 from relay.dialects.mqtt.calls import RequestResponse
@@ -110,6 +116,7 @@ class InboundPublishes:
                     _NAMES.clear()
                 _NAMES[topic.encode()] = name
         except RelayError as error:
+            self.line.rejected(error, kinds.PUBLISH, topic)
             if qos:
                 seq = self._ask(qos, packet.id)
                 self._settle(seq, codes.DENIED if isinstance(error, Denied) else BAD_TOPIC, str(error))
@@ -122,6 +129,9 @@ class InboundPublishes:
             return Message(kinds.PUBLISH, name, payload, codec, flags | kinds.UNRELIABLE, 0, fields)
         if qos == 2:
             fields = {kinds.LEVEL: 2} if fields is None else fields | {kinds.LEVEL: 2}
+            key = self.session_state.publish_keys.key_for(packet.id, name, payload)
+            if key:
+                fields[kinds.IDEMPOTENCY_KEY] = key
         return Message(kinds.PUBLISH, name, payload, codec, flags, self._ask(qos, packet.id), fields)
 
     def _call(self, name: str, packet: Publish) -> Message:
@@ -144,8 +154,8 @@ class InboundPublishes:
                     return True
             return False
         if reply.kind == kinds.ERROR:
-            if self.level != V5 and reply.get(kinds.ERROR_CODE) == RateExceeded.code:
-                self._force_resend(seq)
+            if self.level != V5 and (reply.get(kinds.TEMPORARY) or reply.get(kinds.OUTCOME) == "unknown"):
+                self._force_resend(seq, reply)
                 return True
             code = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
             self._settle(seq, code, reply.body.decode(errors="replace") if reply.codec == kinds.TEXT else "")
@@ -156,6 +166,8 @@ class InboundPublishes:
     def release(self, id_: int) -> None:
         """Handle PUBREL, after which the client will not resend the message."""
         known = self.session_state.taken.pop(id_, None) is not None
+        if known:
+            self.session_state.publish_keys.released(id_)
         self.line.changed()
         self.line.write(_ack(PUBCOMP, id_, GOOD if known or self.level != V5 else NO_SUCH_ID))
 
@@ -189,28 +201,32 @@ class InboundPublishes:
         elif seq not in self._asked:
             self._asked[seq] = (2, id_, None)  # Sent on an earlier connection, and still pending in the core.
 
-    def _force_resend(self, seq: int) -> None:
-        """Disconnect a rate-limited MQTT 3.1.1 client, so that it resends the message after reconnecting.
+    def _force_resend(self, seq: int, error: Message) -> None:
+        """Disconnect an MQTT 3 client, so that it resends the message after reconnecting.
 
-        MQTT 3.1.1 cannot signal a rejection, and acknowledging the message would lose it.
+        The request stays pending, which withholds the acknowledgements of later packets too.
         """
-        qos, id_, _ = self._asked.pop(seq)
+        qos, id_, _ = self._asked[seq]
         if qos == 2:
             self._took(id_, False)
-        self.line.overflow()
+        reason = kinds.RATE if error.get(kinds.ERROR_CODE) == RateExceeded.code else kinds.UNAVAILABLE
+        self.line.disconnect(reason, f"the client must resend a publication: {error_text(error)}")
 
     def _took(self, id_: int, accepted: bool) -> None:
         self.line.changed()
         if accepted:
             self.session_state.taken[id_] = 0
         else:
-            del self.session_state.taken[id_]
+            self.session_state.taken.pop(id_, None)
 
     def _settle(self, seq: int, code: int, text: str = "") -> None:
         """Acknowledge request ``seq`` as soon as all earlier requests have been acknowledged."""
         qos, id_, _ = self._asked[seq]
         if qos == 2:
-            self._took(id_, code < FAILURES_FROM or self.level != V5)
+            accepted = code < FAILURES_FROM or self.level != V5
+            self._took(id_, accepted)
+            if not accepted:
+                self.session_state.publish_keys.released(id_)  # No PUBREL follows a failure.
         if self.level != V5:
             code = GOOD  # MQTT 3.1.1 has no rejections, and the client would resend forever.
         ack = _ack(PUBACK if qos == 1 else PUBREC, id_, code, text if self._reasons else "")

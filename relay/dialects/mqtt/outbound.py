@@ -5,7 +5,10 @@
     QoS 2   PUBLISH n ─▶  PUBREC n ◀  PUBREL n ─▶  PUBCOMP n ◀  then packet ID n is free
 
 A message is retransmitted only after a reconnect: with the same packet ID and DUP, or as PUBREL if PUBREC had arrived.
-QoS 1 and 2 messages are queued once the client's Receive Maximum is reached.
+QoS 1 and 2 messages are queued once the client's Receive Maximum or ``mqtt.in_flight_bytes_max`` is reached.
+
+Bursts that the server causes are bounded by that window, and do not count towards the slow-consumer limit. They are
+replays, messages from the queue, and the output of a persistent session, which waits for the store.
 """
 
 from __future__ import annotations
@@ -14,21 +17,23 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from relay.dialects.base import DialectOutput
+from relay.dialects.base import PACED, DialectOutput
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.codes import FAILURES_FROM, NO_SUCH_ID
 from relay.dialects.mqtt.packets import DUP, PUBLISH, PUBREC, RETAIN, V5
 from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.session_state import MqttSessionState, Waiting
 from relay.dialects.mqtt.subscriptions import DeliveryOptions
+from relay.errors import LimitExceeded
 from relay.wire import kinds
 from relay.wire.handshake import Welcome
-from relay.wire.message import Message, Sender
+from relay.wire.message import Message
 
 HEAD_BYTES_MAX: Final = 5
 PACKET_BYTES_MAX: Final = codec.LENGTH_MAX + HEAD_BYTES_MAX
 QOS: Final = 0x06
 """The mask of the QoS bits in the first byte of PUBLISH."""
+BACKLOG_FULL: Final = "too many messages wait for the client to acknowledge (mqtt.waiting_max, mqtt.waiting_bytes_max)"
 
 
 class OutboundPublishes:
@@ -74,7 +79,7 @@ class OutboundPublishes:
         else:
             grant = session_state.subscriptions.grant(message.name)
             if grant is not None:
-                if grant.others and message.sender is not None and self._is_own(message.sender):
+                if grant.others and self._is_own(message):
                     grant = grant.own
                 if grant is not None and grant.as_published and message.get(kinds.KEPT):
                     retain = RETAIN
@@ -86,11 +91,11 @@ class OutboundPublishes:
             return
         if qos:
             waiting = (encoded, PUBLISH | qos << 1 | retain, numbers)
-            number, again = session_state.window.number(waiting, len(message.body))
+            number, again = session_state.window.number(waiting, len(message.body), flags & PACED != 0)
             if number:
-                self._numbered(number, again, waiting)
+                self._numbered(number, again, waiting, PACED if self.counts else flags & PACED)
             elif session_state.window.full:
-                self.line.overflow()
+                self.line.disconnect(kinds.SLOW_CONSUMER, BACKLOG_FULL)
         elif not self.counts or session_state.window.unnumbered():
             if encoded.name and grant is not None and not grant.qos and self._as_others(grant):
                 session_state.subscriptions.ready[message.name] = self.level  # Later events bypass this method.
@@ -102,11 +107,14 @@ class OutboundPublishes:
         if grant is not None:
             self._plain(encoded, 0, grant.numbers, None, 0)
 
-    def _is_own(self, sender: Sender) -> bool:
+    def _is_own(self, message: Message) -> bool:
         """Return whether this client is the sender, possibly in an earlier session."""
-        return sender.session == self.welcome.session or (
-            (sender.user, sender.device) == (self.welcome.user, self.welcome.device)
-        )
+        sender, get = message.sender, message.get
+        if sender is None:  # The message was read from a store.
+            found = get(kinds.FROM_SESSION), get(kinds.FROM_USER, ""), get(kinds.FROM_DEVICE, "")
+        else:
+            found = sender.session, sender.user, sender.device
+        return found[0] == self.welcome.session or found[1:] == (self.welcome.user, self.welcome.device)
 
     def _as_others(self, grant: DeliveryOptions) -> bool:
         """Return whether this client can use the frames shared with other clients.
@@ -126,8 +134,14 @@ class OutboundPublishes:
             frame = encoded.frame(self.level)
         if len(frame) <= self.bytes_max:
             self.line.write(frame, b"", key, flags)
+        else:
+            self._too_large(encoded)
 
-    def _numbered(self, number: int, again: bool, waiting: Waiting) -> None:
+    def _too_large(self, encoded: EncodedPublish) -> None:
+        error = LimitExceeded(f"a message was dropped, because the client accepts at most {self.bytes_max} bytes")
+        self.line.rejected(error, kinds.EVENT, encoded.message.name)
+
+    def _numbered(self, number: int, again: bool, waiting: Waiting, flags: int) -> None:
         """Send with QoS 1 or 2, or resend PUBREL if the client has already sent PUBREC."""
         encoded, first, numbers = waiting
         exact = self.session_state.exact
@@ -142,14 +156,17 @@ class OutboundPublishes:
             exact[number] = False
         tail = encoded.tail(self.level, numbers, left_s)
         size = len(encoded.topic) + 2 + len(tail)
-        if size + HEAD_BYTES_MAX > self.bytes_max or (left_s == 0 and not again):
+        too_large = size + HEAD_BYTES_MAX > self.bytes_max
+        if too_large or (left_s == 0 and not again):
+            if too_large:
+                self._too_large(encoded)
             self._done(number)
             return
         message = encoded.message
         if message.fields is not None and kinds.GROUP in message.fields and not first & 0x04:
             self.session_state.shared[number] = message
         head = bytes((first,)) + codec.length(size) + encoded.topic + number.to_bytes(2)
-        self.line.write(head, tail)
+        self.line.write(head, tail, None, flags)
 
     def _left_s(self, encoded: EncodedPublish) -> int | None:
         """Return the whole seconds until the message expires: 0 if it has expired, or None if it never does."""
@@ -169,7 +186,7 @@ class OutboundPublishes:
             return
         self._done(number)
         for next_number, again, waiting in self.session_state.window.released():
-            self._numbered(next_number, again, waiting)
+            self._numbered(next_number, again, waiting, PACED)
 
     def unfinished(self) -> Iterator[Message]:
         """Yield the undelivered messages of shared subscriptions, so that another subscriber can get them.

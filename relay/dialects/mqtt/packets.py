@@ -37,6 +37,11 @@ V3: Final = 4
 V5: Final = 5
 NAMES: Final = {("MQTT", V3): V3, ("MQTT", V5): V5, ("MQIsdp", 3): V3}
 """The protocol level for each name and version. MQTT 3.1 is treated as 3.1.1, from which it barely differs."""
+BRIDGE: Final = 0x80
+"""The bit of the protocol level with which a Mosquitto bridge identifies itself in MQTT 3.1 and 3.1.1."""
+_PUBLISH_CODES: Final = frozenset((0x00, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99))
+_RELEASE_CODES: Final = frozenset((0x00, 0x92))
+"""The reason codes of PUBACK and PUBREC, and those of PUBREL and PUBCOMP (MQTT 5 sections 3.4.2.1 and 3.6.2.1)."""
 
 
 class UnsupportedVersion(MqttProtocolError):
@@ -44,7 +49,7 @@ class UnsupportedVersion(MqttProtocolError):
 
     def __init__(self, number: int) -> None:
         super().__init__(LEVEL, f"MQTT with the protocol level {number} is not supported")
-        self.level = V5 if number > V5 else V3
+        self.level = V5 if V5 < number < BRIDGE else V3
 
 
 class Will(msgspec.Struct, frozen=True):
@@ -68,6 +73,7 @@ class Connect(msgspec.Struct, frozen=True):
     user: str
     password: bytes | None
     properties: Properties
+    bridge: bool = False
 
 
 class Publish(msgspec.Struct, gc=False):
@@ -184,10 +190,17 @@ def _id(body: Reader) -> int:
     return found
 
 
+def _filter(body: Reader) -> str:
+    found = body.text()
+    if not found:
+        raise MqttProtocolError(PROTOCOL, "a topic filter must not be empty")  # MQTT-4.7.3-1
+    return found
+
+
 def _connect(first: int, body: Reader, level: int) -> Connect:
     name, number = body.text(), body.number(1)
-    spoken = NAMES.get((name, number))
-    if spoken is None:
+    spoken, bridge = NAMES.get((name, number & ~BRIDGE)), bool(number & BRIDGE)
+    if spoken is None or (bridge and spoken == V5):
         raise UnsupportedVersion(number) if name == "MQTT" else MqttProtocolError(None, f"{name!r} is not supported")
     flags = body.number(1)
     has_will, qos = flags & 0x04, flags >> 3 & 3
@@ -207,7 +220,7 @@ def _connect(first: int, body: Reader, level: int) -> Connect:
         will = Will(topic, body.binary(), qos, bool(flags & 0x20), of_will)
     user = body.text() if flags & 0x80 else ""
     password = body.binary() if flags & 0x40 else None
-    return Connect(spoken, bool(flags & 0x02), keep_alive_s, client, will, user, password, properties)
+    return Connect(spoken, bool(flags & 0x02), keep_alive_s, client, will, user, password, properties, bridge)
 
 
 def _ack(first: int, body: Reader, level: int) -> Ack:
@@ -215,6 +228,8 @@ def _ack(first: int, body: Reader, level: int) -> Ack:
     code = 0
     if level == V5 and body.at < body.end:
         code = body.number(1)
+        if code not in (_PUBLISH_CODES if first in (PUBACK, PUBREC) else _RELEASE_CODES):
+            raise MqttProtocolError(PROTOCOL, f"the reason code {code:#04x} is not defined for this acknowledgement")
         if body.at < body.end:
             body.properties("A")
     return Ack(first, id_, code)
@@ -225,7 +240,7 @@ def _subscribe(first: int, body: Reader, level: int) -> Subscribe:
     properties = body.properties("S") if level == V5 else NONE
     requests = []
     while body.at < body.end:
-        text, options = body.text(), body.number(1)
+        text, options = _filter(body), body.number(1)
         handling = options >> 4 & 3
         if options & 3 == 3 or handling == 3 or options & (0xC0 if level == V5 else 0xFC):
             raise MqttProtocolError(MALFORMED, f"SUBSCRIBE with the options {options:#04x}")
@@ -242,7 +257,7 @@ def _unsubscribe(first: int, body: Reader, level: int) -> Unsubscribe:
         body.properties("U")
     filters = []
     while body.at < body.end:
-        filters.append(body.text())
+        filters.append(_filter(body))
     if not filters:
         raise MqttProtocolError(PROTOCOL, "UNSUBSCRIBE without a filter")
     return Unsubscribe(id_, filters)

@@ -16,7 +16,15 @@ from relay.dialects.challenge_auth import AuthChallenge
 from relay.dialects.mqtt import codec, codes
 from relay.dialects.mqtt.codec import Properties, Reader
 from relay.dialects.mqtt.codes import PROTOCOL, WITH_WILL, MqttProtocolError
-from relay.dialects.mqtt.connect import ID_BYTES, TOKEN, ConnectResult, PreConnackBuffer, text_or_none, will_of
+from relay.dialects.mqtt.connect import (
+    BRIDGE_STATE,
+    ID_BYTES,
+    TOKEN,
+    ConnectResult,
+    PreConnackBuffer,
+    text_or_none,
+    will_of,
+)
 from relay.dialects.mqtt.framing import PacketFramer
 from relay.dialects.mqtt.inbound import InboundPublishes
 from relay.dialects.mqtt.outbound import PACKET_BYTES_MAX, OutboundPublishes
@@ -44,7 +52,7 @@ from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.requests import SubscribeHandler
 from relay.dialects.mqtt.session_state import MqttSessionState
 from relay.dialects.mqtt.topics import ANSWERS
-from relay.errors import RelayError, RemoteProtocolError, Unauthenticated
+from relay.errors import Denied, RelayError, RemoteProtocolError, Unauthenticated
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Welcome, write
 from relay.wire.handshake import read as read_body
@@ -147,7 +155,11 @@ class MqttProtocol(DialectProtocol):
         self._reasons = bool(properties.get(codec.PROBLEMS, 1)) and bytes_max >= REASONS_FIT
         unique = f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
         negotiated = self._negotiated = ConnectResult(packet, self._options, unique)
-        if packet.will is not None:
+        self.password_optional = not negotiated.method
+        if packet.will is not None and packet.will.topic.startswith(BRIDGE_STATE):
+            ignored = Denied("the will of a bridge is ignored, because $SYS is reserved for the server")
+            self.line.rejected(ignored, kinds.WILL, packet.will.topic)
+        elif packet.will is not None:
             try:
                 self._will = will_of(packet.will, self._options.guess_payload)
             except RelayError as error:
@@ -158,13 +170,16 @@ class MqttProtocol(DialectProtocol):
         window = self._session_state.window
         window.under_way_max, window.waiting_max = in_flight_max, self._options.waiting_max
         window.waiting_bytes_max = self._options.waiting_bytes_max
+        window.in_flight_bytes_max = self._options.in_flight_bytes_max
         if properties.get(codec.WANTS_RESPONSES):
             self._session_state.answers = f"{ANSWERS}{self.setting.random_bytes(ID_BYTES).hex()}/"
-        early = PreConnackBuffer()
+        early = PreConnackBuffer(self.line)
         self._inbound = InboundPublishes(self._session_state, early, self.level, self._options, self._reasons)
         self._outbound = OutboundPublishes(self._session_state, early, self.level, bytes_max, self.setting.wall)
         subscriptions_max = self.setting.limits.subscriptions_max
-        self._requests = SubscribeHandler(self._session_state, early, self.level, self._options, subscriptions_max)
+        self._requests = SubscribeHandler(
+            self._session_state, early, self.level, self._options, subscriptions_max, packet.bridge
+        )
         return write(kinds.HELLO, negotiated.login())
 
     def _ack(self, packet: Ack) -> Iterable[Message]:
@@ -286,12 +301,15 @@ class MqttProtocol(DialectProtocol):
             memory.window.under_way_max = now.window.under_way_max
             memory.window.waiting_max = now.window.waiting_max
             memory.window.waiting_bytes_max = now.window.waiting_bytes_max
+            memory.window.in_flight_bytes_max = now.window.in_flight_bytes_max
             memory.window.resumed()
             for part in (self._inbound, self._outbound, self._requests):
                 part.session_state = memory
         elif not self.window_s:
             return None
         self._outbound.counts = True
+        keys = self._session_state.publish_keys
+        keys.prefix = keys.prefix or f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
         return self._session_state
 
     def knows(self, memory: SessionState) -> bool:
@@ -306,7 +324,11 @@ class MqttProtocol(DialectProtocol):
 
     @property
     def busy(self) -> bool:  # type: ignore[override]  # a plain attribute in the base class
-        return next(self._session_state.window.waiting(), None) is not None
+        return self._session_state.window.backlog_bytes > 0
+
+    @property
+    def backlog_bytes(self) -> int:  # type: ignore[override]  # a plain attribute in the base class
+        return self._session_state.window.backlog_bytes
 
     def close_code(self, reason: int) -> int:
         """Always close the WebSocket normally, because MQTT reports the reason itself."""
@@ -316,7 +338,7 @@ class MqttProtocol(DialectProtocol):
 _HANDLERS: Final[dict[type, Callable[[MqttProtocol, Any], Iterable[Message]]]] = {
     Ack: MqttProtocol._ack,
     Ping: MqttProtocol._ping,
-    Subscribe: lambda mqtt, packet: mqtt._requests.subscribe(packet),
+    Subscribe: lambda mqtt, packet: mqtt._requests.subscribe(packet, mqtt.identity),
     Unsubscribe: lambda mqtt, packet: mqtt._requests.unsubscribe(packet),
     Disconnect: MqttProtocol._disconnect,
     Connect: MqttProtocol._second,

@@ -7,7 +7,7 @@ subscription is active from the moment its packet arrives, so messages may prece
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -16,7 +16,7 @@ from relay.dialects.mqtt.codes import MqttProtocolError
 from relay.dialects.mqtt.connect import TOKEN
 from relay.dialects.mqtt.packets import AUTH, SUBACK, UNSUBACK, V5, Subscribe, SubscriptionRequest, Unsubscribe
 from relay.dialects.mqtt.subscriptions import MqttSubscription
-from relay.dialects.mqtt.topics import ANSWERS, TopicFilter, filter_of
+from relay.dialects.mqtt.topics import ANSWERS, HIDDEN, OWN, TopicFilter, filter_of
 from relay.errors import BadName, Denied, LimitExceeded, RelayError
 from relay.wire import kinds
 from relay.wire.handshake import RefreshOptions, write
@@ -65,12 +65,16 @@ class PendingRequest(msgspec.Struct, frozen=True):
 class SubscribeHandler:
     """Handles one client's subscription changes and token refreshes.
 
+    Args:
+        bridge: Whether the client is another broker, whose subscriptions imply No Local and Retain As Published.
+
     Attributes:
         refusal: The reason that a new token was rejected, which closes the connection.
     """
 
     __slots__ = (
         "_asked",
+        "_bridge",
         "_options",
         "_refreshing",
         "_subscriptions_max",
@@ -81,8 +85,10 @@ class SubscribeHandler:
     )  # fmt: skip
 
     def __init__(
-        self, session_state: MqttSessionState, line: DialectOutput, level: int, options: Mqtt, subscriptions_max: int
-    ) -> None:
+        self, session_state: MqttSessionState, line: DialectOutput, level: int, options: Mqtt, subscriptions_max: int,
+        bridge: bool = False,
+    ) -> None:  # fmt: skip
+        self._bridge = bridge
         self._subscriptions_max = subscriptions_max
         self.session_state = session_state
         self.line = line
@@ -93,11 +99,14 @@ class SubscribeHandler:
         self._asked: dict[int, PendingRequest] = {}
         """The requests that an acknowledgement is waiting for, by sequence number."""
 
-    def subscribe(self, packet: Subscribe) -> Iterator[Message]:
-        """Yield the requests for a SUBSCRIBE packet. Raises ``MqttProtocolError`` for invalid options."""
+    def subscribe(self, packet: Subscribe, identity: Any) -> Iterator[Message]:
+        """Yield the requests for a SUBSCRIBE packet. Raises ``MqttProtocolError`` for invalid options.
+
+        ``identity`` is the client's identity, or None if it has not been authenticated yet.
+        """
         self.line.changed()
         answer = PendingAck(SUBACK, packet.id)
-        wanted = list(self._wanted(packet, answer))
+        wanted = list(self._wanted(packet, answer, identity))
         answer.missing = sum(bool(each.filter) for each in wanted)
         if not answer.missing:
             self._send_ack(answer)
@@ -108,7 +117,7 @@ class SubscribeHandler:
                     body = msgspec.json.encode({"retained": each.last, "token": packet.token})
                 yield self._request(kinds.SUBSCRIBE, each, bool(each.filter), body)
 
-    def _wanted(self, packet: Subscribe, answer: PendingAck) -> Iterator[PendingRequest]:
+    def _wanted(self, packet: Subscribe, answer: PendingAck, identity: Any) -> Iterator[PendingRequest]:
         """Record the packet's subscriptions, and yield a request for each relay pattern that they map to.
 
         A topic filter can map to two patterns, and only the first decides whether it succeeds. For example, ``a/#``
@@ -118,11 +127,16 @@ class SubscribeHandler:
             try:
                 found = self._filter(request.filter)
             except RelayError as error:
+                self.line.rejected(error, kinds.SUBSCRIBE, request.filter)
                 bad = isinstance(error, BadName)
                 answer.codes.append(codes.BAD_FILTER if bad else codes.OF_ERRORS.get(error.code, codes.UNSPECIFIED))
                 continue
             if found.shared and request.no_local:
                 raise MqttProtocolError(codes.PROTOCOL, "a shared subscription must not set No Local")
+            if self._bridge and not found.shared:
+                request = msgspec.structs.replace(request, no_local=True, as_published=True)
+            if identity is not None and not packet.token:
+                found = _readable_part(found, identity)
             answer.codes.append(request.qos)
             last = self._wants_last(request, found)
             self.session_state.subscriptions.add(MqttSubscription(found, request, packet.number))
@@ -171,7 +185,7 @@ class SubscribeHandler:
             self.line.write(codec.packet(AUTH, b"\0", codec.properties({codec.METHOD: TOKEN})))
             return
         self.refusal = reply.body.decode(errors="replace")
-        self.line.overflow()
+        self.line.disconnect(kinds.UNAVAILABLE, f"the new token was rejected: {self.refusal}")
 
     def _filter(self, text: str) -> TopicFilter:
         """Parse and check a topic filter. Raises ``BadName``, ``Denied`` or ``LimitExceeded``."""
@@ -204,3 +218,16 @@ class SubscribeHandler:
         else:
             reason_codes = b"" if answer.first == UNSUBACK else bytes(min(code, REFUSED) for code in reason_codes)
         self.line.write(codec.packet(answer.first, answer.id.to_bytes(2), reason_codes))
+
+
+def _readable_part(wanted: TopicFilter, identity: Any) -> TopicFilter:
+    """Narrow a wildcard filter to the channels that the client may read, so that ``#`` works for every user.
+
+    The core still authorizes each resulting pattern. If nothing is readable, the filter is unchanged and is denied.
+    """
+    if wanted.shared or wanted.asks[0].startswith(OWN):
+        return wanted
+    parts = identity.permissions.narrow("subscribe", wanted.asks)
+    if wanted.asks[0] in parts:
+        return wanted
+    return wanted.narrowed_to(tuple(each for each in parts if not (wanted.wild and each.startswith(HIDDEN))))

@@ -14,6 +14,7 @@ import msgspec
 from relay.dialects.inflight import InflightWindow
 from relay.dialects.mqtt.packets import SubscriptionRequest
 from relay.dialects.mqtt.payload import EncodedPublish
+from relay.dialects.mqtt.publish_keys import PublishKeys
 from relay.dialects.mqtt.subscriptions import MqttSubscription, Subscriptions
 from relay.dialects.mqtt.topics import filter_of
 from relay.wire.message import Message
@@ -24,11 +25,16 @@ Waiting = tuple[EncodedPublish, int, bytes]
 SUBSCRIPTIONS: Final = "subscriptions"
 PACKETS: Final = "packets"
 """The names of the stored parts, in addition to the window's."""
+KEYS: Final = "keys"
+NARROWED: Final = "narrowed"
+"""Optional parts: the state of ``PublishKeys``, and the patterns of filters that were narrowed to the permissions."""
 ASKED: Final = "asked"
 """An extra part that is included only when the session migrates to another node."""
 
 _decode_subscriptions: Final = msgspec.msgpack.Decoder(list[tuple[SubscriptionRequest, int]]).decode
 _asked: Final = msgspec.msgpack.Decoder(tuple[int, dict[int, int]]).decode
+_keys: Final = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
+_narrowed: Final = msgspec.msgpack.Decoder(dict[str, tuple[str, ...]]).decode
 _packets: Final = msgspec.msgpack.Decoder(tuple[dict[int, bool], list[int]]).decode
 
 
@@ -45,13 +51,14 @@ class MqttSessionState:
         answers: The prefix of the response topics that only this client may subscribe to, or "".
     """
 
-    __slots__ = ("answers", "asked", "exact", "shared", "subscriptions", "taken", "window")
+    __slots__ = ("answers", "asked", "exact", "publish_keys", "shared", "subscriptions", "taken", "window")
 
     def __init__(self) -> None:
         self.subscriptions = Subscriptions()
         self.window: InflightWindow[Waiting] = InflightWindow()
         self.exact: dict[int, bool] = {}
         self.taken: dict[int, int] = {}
+        self.publish_keys = PublishKeys()
         self.asked = 0
         self.answers = ""
         self.shared: dict[int, Message] = {}
@@ -92,11 +99,16 @@ class MqttSessionState:
         """
         taken = [id_ for id_, asked in self.taken.items() if not asked]
         requests = [(each.request, each.number) for each in self.subscriptions]
-        return {
+        narrowed = {each.filter.text: each.filter.asks for each in self.subscriptions if each.filter.narrowed}
+        parts = {
             **self.window.dump(),
             SUBSCRIPTIONS: msgspec.msgpack.encode(requests),
             PACKETS: msgspec.msgpack.encode((self.exact, taken)),
+            KEYS: msgspec.msgpack.encode(self.publish_keys.dump()),
         }
+        if narrowed:
+            parts[NARROWED] = msgspec.msgpack.encode(narrowed)
+        return parts
 
     def hand_over(self) -> Mapping[str, bytes]:
         """Serialize the state for migration, including pending publications."""
@@ -107,8 +119,12 @@ def restored(parts: Mapping[str, bytes]) -> MqttSessionState:
     """Load the state from the result of ``MqttSessionState.dump`` or ``hand_over``."""
     session_state = MqttSessionState()
     session_state.window.restored(parts)
+    narrowed = _narrowed(parts[NARROWED]) if NARROWED in parts else {}
     for request, number in _decode_subscriptions(parts[SUBSCRIPTIONS]):
-        session_state.subscriptions.add(MqttSubscription(filter_of(request.filter), request, number))
+        found = filter_of(request.filter).narrowed_to(narrowed.get(request.filter, ()))
+        session_state.subscriptions.add(MqttSubscription(found, request, number))
+    if KEYS in parts:
+        session_state.publish_keys = PublishKeys(*_keys(parts[KEYS]))
     session_state.exact, taken = _packets(parts[PACKETS])
     session_state.taken = dict.fromkeys(taken, 0)
     if ASKED in parts:

@@ -57,12 +57,18 @@ class TopicFilter(msgspec.Struct, frozen=True):
         names: The relay patterns that it matches.
         asks: The names to subscribe to in the core.
         shared: Whether it is a shared subscription.
+        narrowed: Whether ``asks`` covers only the part of the filter that the client may read.
     """
 
     text: str
     names: tuple[str, ...]
     asks: tuple[str, ...]
     shared: bool = False
+    narrowed: bool = False
+
+    def narrowed_to(self, asks: tuple[str, ...]) -> TopicFilter:
+        """Return this filter with other names to subscribe to, or unchanged if ``asks`` is empty."""
+        return msgspec.structs.replace(self, asks=asks, narrowed=True) if asks else self
 
     @property
     def wild(self) -> bool:

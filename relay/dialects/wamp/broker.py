@@ -72,6 +72,7 @@ class Broker:
         try:
             name = name_of(message.topic)
         except BadName as error:
+            wamp.line.rejected(error, kinds.PUBLISH, message.topic)
             if wanted:
                 wamp.refuse(Publish, message.request, errors.INVALID_URI, str(error))
             return NOTHING

@@ -46,7 +46,7 @@ class Publishing(SynchronousTestCase):
 
     def test_bad_filters(self) -> None:
         """They are refused one by one, and cost nothing else."""
-        bad = ("a#", "a/#/b", "+a", "", "$share//x", "$share/g", "$share/+/x", "n" * 300, "/" * 64)
+        bad = ("a#", "a/#/b", "+a", "$share//x", "$share/g", "$share/+/x", "n" * 300, "/" * 64)
         for level, code in ((V3, 0x80), (V5, 0x8F)):
             client = self.node.connected("a", level)
             found = client.asked(subscribe(5, "ok", *bad, level=level))

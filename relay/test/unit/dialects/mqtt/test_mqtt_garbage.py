@@ -54,6 +54,12 @@ class Nowhere:
     def overflow(self) -> None:
         """Nothing."""
 
+    def disconnect(self, reason: int, text: str) -> None:
+        """Do nothing."""
+
+    def rejected(self, error: Exception, kind: int, name: str = "") -> None:
+        """Do nothing."""
+
 
 def all_of(data: bytes, level: int, step: int = 0, bytes_max: int = 10_000) -> list[Packet]:
     """The packets in ``data``, which comes in pieces of ``step`` bytes. Raises ``MqttProtocolError``."""

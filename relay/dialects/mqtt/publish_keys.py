@@ -1,0 +1,59 @@
+"""Idempotency keys that let a history store a resent QoS 2 message only once.
+
+A stored message and the session's record of its packet ID are separate writes. If the first succeeds and the second
+does not, or the outcome of the first is unknown, the client resends a message that the session does not recognize. The
+history recognizes it by its key instead.
+
+A key must stay the same while the client resends one message, and change before the client reuses the packet ID. It
+therefore includes a count of the ID's completed uses, which is stored before PUBCOMP is sent.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from typing import Final
+
+COUNTERS: Final = 1024
+"""Packet IDs that differ by a multiple of this share a counter, which bounds the state.
+
+If two such IDs are in flight at once, a resent message may get a new key. Two messages never get the same one.
+"""
+_COUNTS: Final = struct.Struct(f"<{COUNTERS}I")
+
+
+class PublishKeys:
+    """Generates the keys of one session.
+
+    Attributes:
+        prefix: A random string that identifies the session, or "" if it is not persistent and needs no keys.
+    """
+
+    __slots__ = ("_counts", "_dumped", "prefix")
+
+    def __init__(self, prefix: str = "", dumped: bytes = b"") -> None:
+        self.prefix = prefix
+        self._counts = list(_COUNTS.unpack(zlib.decompress(dumped))) if dumped else None
+        self._dumped = dumped
+
+    def key_for(self, id_: int, name: str, payload: bytes) -> str:
+        """Return the key for the current use of a packet ID, or "" if the session has no keys."""
+        if not self.prefix:
+            return ""
+        count = 0 if self._counts is None else self._counts[id_ % COUNTERS]
+        # The checksum keeps a different message from being rejected if a client has lost its own session state.
+        return f"{self.prefix}.{id_:x}.{count:x}.{zlib.crc32(payload, zlib.crc32(name.encode())):x}"
+
+    def released(self, id_: int) -> None:
+        """Record that the client may now use the packet ID for another message."""
+        if self.prefix:
+            if self._counts is None:
+                self._counts = [0] * COUNTERS
+            self._counts[id_ % COUNTERS] = (self._counts[id_ % COUNTERS] + 1) & 0xFFFF_FFFF
+            self._dumped = b""
+
+    def dump(self) -> tuple[str, bytes]:
+        """Return the constructor arguments that restore this state."""
+        if self._counts is not None and not self._dumped:
+            self._dumped = zlib.compress(_COUNTS.pack(*self._counts), 1)
+        return self.prefix, self._dumped
