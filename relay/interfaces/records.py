@@ -134,6 +134,10 @@ class LastValue(msgspec.Struct, frozen=True, gc=False):
     epoch: str = ""
 
 
+POSITIONS_PART: Final = "positions"
+"""The prefix of the parts of a stored session that hold its positions in durable channels."""
+
+
 class SessionChange(msgspec.Struct, gc=False):
     """An update to one stored session. The caller assigns ``number``, which identifies it and is never reused."""
 

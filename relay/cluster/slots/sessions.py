@@ -25,7 +25,7 @@ from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.cluster.slots.orphaned_sessions import OrphanAdopter, slot_of
 from relay.config.cluster import MEMBERS
 from relay.errors import RelayError, Unavailable
-from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
+from relay.interfaces.records import POSITIONS_PART, OwnedSession, SessionChange, StoredSession
 from relay.interfaces.slot_commands import AdoptSessions, SessionRow, UpdateSessions
 from relay.interfaces.storage import ISessionHolder, ISessionStore, ISharedSessions
 from relay.wire.internode import SESSIONS
@@ -66,13 +66,17 @@ class _Commands:
         self._frames: dict[int, int] = {}
 
     def add(self, change: SessionChange, first: bool) -> None:
-        """Add a change. If its messages do not fit, they continue in the next command."""
+        """Add a change. If its messages do not fit, they continue in the next command.
+
+        The session's positions then go last, so that they are never ahead of the messages that are stored.
+        """
         size = ROW_BYTES + sum(len(name) + len(value) + MESSAGE_BYTES for name, value in change.parts.items())
         row = SessionRow(
             change.number, change.owner, first, change.parts, [], change.done, change.ends_ms, change.ended
         )  # fmt: skip
         self._take(size)
         self.all[-1].rows.append(row)
+        head = row
         for place, frame in change.messages:
             if len(frame) > self._frame_bytes_max:
                 continue  # too large to replicate, so it stays in memory only
@@ -85,6 +89,11 @@ class _Commands:
             if at == len(frames):
                 frames.append(frame)
             row.messages.append((place, at))
+        positions = {} if row is head else {k: v for k, v in change.parts.items() if k.startswith(POSITIONS_PART)}
+        if positions:
+            head.parts = {name: value for name, value in change.parts.items() if name not in positions}
+            self._take(size)
+            self.all[-1].rows.append(SessionRow(change.number, parts=positions, ends_ms=change.ends_ms))
 
     def _take(self, size: int) -> bool:
         """Reserve ``size`` bytes, and return whether that started a new command."""

@@ -26,6 +26,8 @@ from relay.core.channels.subscription_grants import SubscriptionGrant, Subscript
 from relay.core.hub import FORWARDED_FLAGS, FORWARDED_IN_EVENTS, error_message
 from relay.core.internode.outbound import NOBODY, answer_with, publish_elsewhere
 from relay.core.realm import Channel, Position, Subscription
+from relay.core.sessions.pacing import when_ready
+from relay.core.sessions.positions import receives
 from relay.core.timestamps import check_ms
 from relay.wire import kinds, names
 from relay.wire.handshake import SubscribeOptions, write
@@ -233,6 +235,8 @@ class Channels:
         recovers: bool, prefix: str, permit: SubscriptionGrant | None,
     ) -> None:  # fmt: skip
         """Subscribe, then reply once the other nodes have learned of the subscription and reported their members."""
+        # An MQTT client may repeat a subscription at any time, and has no way to recover what it would miss meanwhile.
+        renewed = plan is not None and session.placed and not recovers and receives(session, name)
         channel = self.join(session, name, options, prefix)
         others: list[Others] = []
 
@@ -250,13 +254,15 @@ class Channels:
 
             def on_members(found: Others, unsure: int) -> None:
                 others.append(found)
-                then()
+                when_ready(session, then)
 
             self._presence.ask_others(session.realm, name, True, on_members, watch=True)
 
         if plan is not None:
             subscription = channel.members[session]
-            recovery = Recovery(self._histories, self._read_slots, self.part, plan, session, subscription, seq, answer)
+            recovery = Recovery(
+                self._histories, self._read_slots, self.part, plan, session, subscription, seq, answer, renewed
+            )
             recovery.begin(with_others)
             return
         last_values = None
@@ -271,7 +277,8 @@ class Channels:
                 self.answering[session] = waiting - 1
             if seq:
                 result = answer() | {"recovered": False} if recovers else answer()
-                session.send(write(kinds.REPLY, result, seq) if result else Message(kinds.REPLY, seq=seq))
+                message = write(kinds.REPLY, result, seq) if result else Message(kinds.REPLY, seq=seq)
+                session.send(message, ahead=options.presence)
             if last_values is not None:
                 last_values.begin()
 

@@ -26,6 +26,7 @@ from relay.config.history import ChannelHistory
 from relay.core.channels.continuity import Continuity
 from relay.core.channels.event_filters import choose, receivers
 from relay.core.channels.last_values import LastValueCache
+from relay.core.channels.recent_channels import RecentChannels
 from relay.core.channels.shared_subscriptions import SharedSubscriptions
 from relay.core.frame_order import HISTORY, FrameSequencer
 from relay.core.idempotency import check_key, digest_of
@@ -116,6 +117,7 @@ class HistoryManager:
         last_values: The node's last values, including those of channels with history.
         groups: The node's shared subscriptions.
         continuity: Detects late and missing publications of shared histories.
+        recent: The shared channels that had publications recently.
     """
 
     def __init__(
@@ -133,6 +135,7 @@ class HistoryManager:
         self.last_values = LastValueCache(hub, behind)
         self.groups = SharedSubscriptions(hub)
         self.continuity = Continuity()
+        self.recent = RecentChannels()
         self._stores = {"memory": memory, "durable": durable, "redis": shared}
         self._empty_epochs = {"memory": f"-{start}", "durable": f"-{node}", "redis": "-"}
         self._sequencer = behind
@@ -399,6 +402,8 @@ class HistoryManager:
         realm = self._hub.realms.get(name)
         rule = self._hub.rule(channel)
         history = rule.history
+        if history is not None and history.kind == "durable":
+            self.recent.published(name, channel, publication.at_ms)
         retained = publication.retained or rule.retained or (history is not None and history.retained)
         if not retained and (realm is None or not receivers(realm, channel)):
             return False

@@ -125,7 +125,7 @@ class HistoryRequestHandler:
                 with contextlib.suppress(errors.BadBody, errors.BadName):
                     session.send(event, ahead=True)
             end = msgspec.structs.replace(end, next=next_of(wanted, page))
-        session.send(write(kinds.REPLY, end, seq))
+        session.send(write(kinds.REPLY, end, seq), ahead=True)
 
 
 def next_of(wanted: HistoryQuery, page: HistoryResult) -> int:

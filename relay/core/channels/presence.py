@@ -26,6 +26,7 @@ from relay.core.authorization import authorize
 from relay.core.channels.presence_grace import AbsentMember, PresenceGrace
 from relay.core.channels.user_presence import UserPresenceTracker
 from relay.core.lifecycle_events import LifecycleEvent
+from relay.core.sessions.pacing import when_ready
 from relay.wire import kinds
 from relay.wire.handshake import Member, Members, PresenceOptions, read, write
 from relay.wire.internode import MEMBERS, WATCHERS, PresenceQuery, Target
@@ -67,8 +68,11 @@ class Presence:
         options = read(message, PresenceOptions)
 
         def answer(others: Others, unsure: int) -> None:
-            members = self.members(session.realm, name, not options.count_only, others())
-            session.send(unsure_of(unsure, write(kinds.REPLY, members, message.seq)))
+            def send() -> None:
+                members = self.members(session.realm, name, not options.count_only, others())
+                session.send(unsure_of(unsure, write(kinds.REPLY, members, message.seq)), ahead=True)
+
+            when_ready(session, send)
 
         self.ask_others(session.realm, name, not options.count_only, answer)
 

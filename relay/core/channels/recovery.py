@@ -34,6 +34,7 @@ from relay import errors
 from relay.core.channels.continuity import continue_from, follows
 from relay.core.channels.event_filters import has_tags, is_from, reconsider
 from relay.core.channels.histories import event_of, is_own
+from relay.core.sessions.pacing import has_capacity
 from relay.core.sessions.session import kept_bytes
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.util.backoff import backoff_s
@@ -85,8 +86,7 @@ class RecoveryLimiter:
 
         It is ready if the data queued for it is no larger than one page or ``free`` bytes, whichever is more.
         """
-        peer = session.peer
-        return peer is None or peer.queued_bytes() <= max(free, self._hub.config.history.page_bytes_max)
+        return has_capacity(session, free)
 
     def take_for(self, session: Session, begin: Callable[[], None], free: int = 0, polls: int = 0) -> None:
         """Like ``take``, but first wait until the session's peer has consumed its backlog."""
@@ -110,6 +110,7 @@ class Recovery:
     Args:
         part: Removes the subscription if the request fails.
         answer: Returns additional fields for the reply, and is called when the reply is sent.
+        renewed: Whether the session was already receiving the channel's events, and must not miss any of them now.
     """
 
     __slots__ = (
@@ -119,10 +120,12 @@ class Recovery:
         "_histories",
         "_hub",
         "_live",
+        "_offered",
         "_part",
         "_plan",
         "_position",
         "_read_slots",
+        "_renewed",
         "_replied",
         "_seq",
         "_session",
@@ -142,7 +145,10 @@ class Recovery:
         subscription: Subscription,
         seq: int,
         answer: Callable[[], dict[str, object]],
+        renewed: bool = False,
     ) -> None:
+        self._renewed = renewed
+        self._offered = 0  # the offset of the first live event that was intercepted
         self._hub: Hub = session.hub
         self._histories = histories
         self._read_slots = turns
@@ -193,6 +199,7 @@ class Recovery:
 
     def offer(self, event: Message, offset: int) -> None:
         """Buffer a live event, or stop buffering if that exceeds the limits."""
+        self._offered = self._offered or offset
         if self._live is not None:
             size = kept_bytes(event)
             self.live_bytes += size
@@ -292,7 +299,8 @@ class Recovery:
     def _ends(self, page: HistoryResult) -> None:
         options = self._subscription.options
         if not options.last:
-            self._reply(None, page.last, page)
+            intercepted = self._renewed and self._offered
+            self._reply(None, min(page.last, self._offered - 1) if intercepted else page.last, page)
             return
         most = min(options.last, self._hub.config.history.recovery_messages_max)
         self._reply(True, max(page.last - most, page.first - 1, 0), page)
@@ -305,9 +313,13 @@ class Recovery:
         self._epoch = page.epoch
         self._replied = True
         self._hub.metrics.recovered[{True: "yes", False: "no", None: "none"}[recovered]] += 1
+        stored = self._session.stored
+        if stored is not None and stored.positions is not None:
+            stored.positions.subscribed(self._name, page.epoch, position)
+            stored.changed()
         if self._seq:
             result = Subscribed(recovered, position, page.epoch or self._histories.beginning(self._plan, page))
-            self._session.send(write(kinds.REPLY, self._answer() | msgspec.to_builtins(result), self._seq))
+            self._session.send(write(kinds.REPLY, self._answer() | msgspec.to_builtins(result), self._seq), ahead=True)
         retained = page.retained
         if self._subscription.options.retained and retained is not None and retained.offset <= position:
             event = event_of(retained, page.epoch, int(self._hub.wall() * 1000))

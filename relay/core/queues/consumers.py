@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from relay import errors
+from relay.core.sessions.pacing import has_capacity, when_ready
+from relay.core.sessions.session import Session
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 from relay.wire.message import Message
@@ -20,7 +22,6 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.queues.queue import Queue
     from relay.core.queues.window import WindowEntry
-    from relay.core.sessions.session import Session
 
 
 class Consumer:
@@ -99,7 +100,7 @@ class Consumer:
 class SessionConsumer(Consumer):
     """A consumer that delivers to a client session. ``name`` is the queue name that the session uses."""
 
-    __slots__ = ("name", "request", "session")
+    __slots__ = ("_congested", "name", "request", "session")
 
     def __init__(self, queue: Queue, session: Session, name: str, credits: int, lease_s: float) -> None:
         super().__init__(queue, credits, lease_s)
@@ -107,6 +108,11 @@ class SessionConsumer(Consumer):
         self.name = name
         self.request: Message | None = None
         """The consume request, if its reply is waiting for the messages held before a leader change to be loaded."""
+        self._congested = False
+
+    def wants(self) -> bool:
+        """Return whether the consumer can take another message, and its client has read the earlier ones."""
+        return not self._congested and Consumer.wants(self)
 
     def here(self) -> bool:
         """Return False while the session is disconnected and waiting to be resumed."""
@@ -126,7 +132,18 @@ class SessionConsumer(Consumer):
         fields[kinds.DELIVERIES] = entry.deliveries
         fields[kinds.LEASE_MS] = int(self.lease_s * 1000)
         fields[kinds.ACCEPTED_AT] = entry.at_ms
-        self.session.send(stored)
+        session = self.session
+        session.send(stored, ahead=True)
+        # The backlog of a session on another node is not known here. Its credits and held_bytes_max bound it.
+        if type(session) is Session and not has_capacity(session):
+            self._congested = True
+            when_ready(session, self._drained)
+
+    def _drained(self) -> None:
+        self._congested = False
+        if not self.stopped and self in (self.queue.consumers or ()):
+            self.queue.join(self)
+            self.queue.run()
 
 
 class Delivery(msgspec.Struct, frozen=True):

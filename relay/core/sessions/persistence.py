@@ -8,6 +8,9 @@
 Anything that a client has received is therefore already on disk. After a crash nothing is lost or started twice,
 because a client that got no reply retries.
 
+If the write fails, the output is released anyway and the session continues in memory, unless another node could adopt
+its outdated copy (``ReplicatedSessions.stored``).
+
 A session is persisted only if its protocol state can be stored (``relay.dialects.base.PersistentSessionState``), and if
 it would be kept for at least ``stored_sessions.away_s_min`` seconds after its client disconnects.
 """
@@ -15,7 +18,7 @@ it would be kept for at least ``stored_sessions.away_s_min`` seconds after its c
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,6 +29,7 @@ from relay.config.auth import Permit
 from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.identity import Identity
 from relay.core.sessions.identity_record import IdentityRecord
+from relay.core.sessions.positions import ChannelPositions
 from relay.core.sessions.session import shorten
 from relay.dialects.base import PersistentSessionState
 from relay.dialects.registry import ROWS
@@ -129,9 +133,14 @@ class PersistentSession:
     Attributes:
         written: The number of the last frame that is stored or does not need to be.
         away_s: How long the session waits for its client.
+        positions: Its positions in durable channels. They are needed, and tracked, only in a cluster.
+        adoptable: Whether the cluster may have a copy of it, which another node can adopt.
     """
 
-    __slots__ = ("_names", "_owner", "_parts", "away_s", "dialect", "ends_ms", "known", "number", "session", "written")
+    __slots__ = (
+        "_names", "_owner", "_parts", "adoptable", "away_s", "dialect", "ends_ms", "known", "number", "positions",
+        "session", "written",
+    )  # fmt: skip
 
     def __init__(self, owner: SessionPersistence, session: Session, dialect: str, number: int) -> None:
         self._owner = owner
@@ -145,6 +154,8 @@ class PersistentSession:
         self.number = number
         self.session = session
         self.written = session.sent
+        self.positions = None if owner.replicated is None else ChannelPositions(session)
+        self.adoptable = False
 
     def restored(self, found: StoredSession, away_s: float, ends_ms: int) -> None:
         """Initialize from a stored session. Its client may have been connected when the session was last stored."""
@@ -153,12 +164,16 @@ class PersistentSession:
         self.known = True
         self._parts = found.parts
         self._names = False
+        if self.positions is not None:
+            self.positions.load(found.parts)
         if not found.ends_ms:
             self.names_changed()
 
     def kept(self) -> None:
         """Record a new frame in the resume buffer, trimming the buffer if it is over its limit."""
         session = self.session
+        if self.positions is not None and session.unacked:
+            self.positions.received(session.unacked[-1])
         if session.unacked_bytes > self._owner.session_bytes_max:
             session.settle(1)
             assert isinstance(session.memory, PersistentSessionState)
@@ -177,6 +192,14 @@ class PersistentSession:
         """
         self._owner.changed(self)
 
+    def dump_positions(self) -> Mapping[str, bytes]:
+        """Serialize the session's positions in durable channels as named parts."""
+        if self.positions is None:
+            return {}
+        if self._names:
+            self.positions.subscriptions_changed()
+        return self.positions.dump()
+
     def change(self, frames: dict[int, bytes]) -> SessionChange:
         """Return the changes since the last call. ``frames`` caches this batch's encoded messages by ``id()``."""
         session = self.session
@@ -187,7 +210,7 @@ class PersistentSession:
         session.settle()
         memory = session.memory
         assert isinstance(memory, PersistentSessionState)
-        parts = dict(memory.dump())
+        parts = {**memory.dump(), **self.dump_positions()}
         parts[CORE] = self._core() if self._names else self._parts[CORE]
         self._names = False
         if not self.known:
@@ -237,6 +260,7 @@ class SessionPersistence:
         self._sessions = sessions
         self._router = router
         self.groups = router.channels.groups
+        self.histories = router.histories
         self.wills = wills
         self._store: ISessionStore | None = None
         self._changed: dict[PersistentSession, None] = {}
@@ -317,14 +341,21 @@ class SessionPersistence:
             return self._hub.config.timing.resume_window_s
         return max(0.0, stored.ends_ms / 1000 - self._hub.wall()) if stored.ends_ms else stored.away_s
 
-    def take_over(self, session: Session, dialect: str, away_s: float) -> None:
-        """Persist a session that migrated from another node. The session waits ``away_s`` seconds for its client."""
+    def take_over(self, session: Session, dialect: str, away_s: float, parts: Mapping[str, bytes]) -> None:
+        """Persist a session that migrated from another node.
+
+        Args:
+            away_s: How long the session waits for its client.
+            parts: The state that came with it, including the result of ``PersistentSession.dump_positions``.
+        """
         if self._store is None or away_s < self._hub.config.stored_sessions.away_s_min:
             return
         self._count += 1
         stored = session.stored = PersistentSession(self, session, dialect, self.number())
         stored.away_s = min(away_s, FOREVER_S)
         stored.ends_ms = int((self._hub.wall() + stored.away_s) * 1000)
+        if stored.positions is not None:
+            stored.positions.load(parts)
         stored.names_changed()
 
     def will_changed(self, session: Session) -> None:

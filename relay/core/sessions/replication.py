@@ -7,6 +7,8 @@
 A client may reconnect before another node has adopted its session. In that case the node that it connects to takes over
 the session, and the client can continue it. The client's will is published either before its next session starts or not
 at all.
+
+An adopted session first receives what it missed in durable channels (``relay.core.sessions.gap_fill``).
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from zope.interface import implementer
 
+from relay.core.sessions.gap_fill import GapFill
 from relay.core.sessions.migration.lookup import FETCH_S
 from relay.core.sessions.migration.messages import TakeoverRequest
 from relay.core.sessions.persistence import CORE, PersistedState, PersistentSession, core_state, credential_of
@@ -43,6 +46,7 @@ LOOK_S: Final = 0.05
 """The poll interval while waiting for a session that is migrating between nodes."""
 WILLS: Final = ""
 """The protocol name recorded for a session of which only the wills are stored."""
+UNSTORED: Final = "the session cannot be stored, because this node cannot reach a majority of the cluster"
 
 Device = tuple[str, str, str]
 Found = Callable[[RelayError | None], object]
@@ -62,6 +66,8 @@ class ReplicatedSessions:
         """The number and stored state of each non-persistent session that has wills."""
         self._changed: dict[Session, None] = {}
         self._failed: dict[PersistentSession | Session, None] = {}
+        self._unreachable = False
+        """Whether the most recent batch failed because the cluster was unavailable."""
         sessions.stored.replicated = self
 
     def start(self) -> None:
@@ -95,15 +101,24 @@ class ReplicatedSessions:
             self.will_changed(session)
 
     def stored(self, batch: Iterable[PersistentSession], error: RelayError | None) -> None:
-        """Record the result of writing a batch, and schedule a retry if it failed."""
+        """Record the result of writing a batch, and schedule a retry if it failed.
+
+        If the cluster is unreachable, another node may adopt the stored copy of a session. The client must then not
+        get ahead of that copy, or it would see messages twice. It is disconnected before its output is released.
+        """
         for each in batch:
             if each.session.ended or each.session.stored is not each or each.session.unacked is None:
                 if self._held.get(each.number) is each.session:
                     del self._held[each.number]
             else:
                 self._held[each.number] = each.session
+                each.adoptable = each.adoptable or error is None or error.outcome == "unknown"
+                connection = self._sessions.connections.get(each.session)
+                if connection is not None and each.adoptable and isinstance(error, Unavailable):
+                    connection.close(kinds.UNAVAILABLE, f"the session cannot be stored: {error}")
         if error is not None:
             self._retry(batch)
+        self._unreachable = isinstance(error, Unavailable)
 
     def will_changed(self, session: Session) -> None:
         """Schedule a check of the session's wills for the end of this reactor iteration."""
@@ -179,6 +194,10 @@ class ReplicatedSessions:
             True if ``done`` will be called later, or False if no lookup is needed.
         """
         here = self._here(device)
+        stored = None if here is None else here.stored
+        if goes_on and self._unreachable and stored is not None and stored.adoptable and stored in self._failed:
+            self._hub.clock.callLater(0, done, Unavailable(UNSTORED))
+            return True
         if (here is not None and here.moving is None) or not (goes_on or self._store.troubled):
             return False
         if goes_on:
@@ -214,7 +233,8 @@ class ReplicatedSessions:
 
         assert self._hub.migrations is not None
         if not self._hub.migrations.fetch(TakeoverRequest(device=device), fetched):
-            fetched(self._here(device))
+            here = self._here(device)
+            fetched(here if here is not None and here.moving is None else None)
 
     # --- ISessionHolder ---------------------------------------------------------------------------------------------
 
@@ -228,7 +248,10 @@ class ReplicatedSessions:
         if session is not None:
             session.started_at = self._hub.wall()  # outranks any copy on a partitioned node
             self._held[found.number] = session
-            self._sessions.rights.review(session)
+            review, stored = partial(self._sessions.rights.review, session), session.stored
+            if review() and stored is not None and stored.positions is not None:
+                stored.adoptable = True
+                GapFill(session, stored.positions, self._sessions.stored.histories, review).start()
 
     def _placeholder(self, found: StoredSession) -> Session:
         """Create a non-resumable placeholder session that publishes the wills when they are due."""
@@ -246,7 +269,9 @@ class ReplicatedSessions:
         That node now owns the session's wills, and the client must reconnect.
         """
         session = self._held.pop(number, None)
-        if session is None or self._hub.sessions.get(session.id) is not session or session.moving is not None:
+        if session is None or self._hub.sessions.get(session.id) is not session:
+            return
+        if session.moving is not None and not isinstance(session.moving, GapFill):
             return
         log.info("session {id} of {user!r} was taken over by another node", id=session.id, user=session.user)
         sessions = self._sessions

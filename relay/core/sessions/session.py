@@ -112,7 +112,7 @@ class Session:
 
     __slots__ = (
         "__weakref__", "_end", "acked", "asked_bytes", "asleep", "awaited", "calls", "device", "ended", "expiry",
-        "filters", "grants", "handed", "hub", "id", "identity", "memory", "moving", "next_seq", "peer", "pending",
+        "filters", "grants", "handed", "hub", "id", "identity", "memory", "moving", "next_seq", "paced", "peer", "pending",
         "placed", "realm", "received", "received_bytes", "registered_patterns", "registrations", "secret_hash",
         "sender", "sent", "started_at", "stored", "subscribed_bytes", "subscribed_patterns", "subscriptions", "thinned",
         "unacked", "unacked_bytes", "waiting_bytes", "window",
@@ -146,7 +146,9 @@ class Session:
         self.unacked: deque[Message] | None = None
         self.unacked_bytes = 0
         self.thinned = 0
-        """The value of ``sent`` at which to scan ``unacked`` for stale messages again."""
+        """The value of ``sent`` at which to scan ``unacked`` for stale messages, or to report drops, again."""
+        self.paced: deque[Callable[[], object]] | None = None
+        """The senders that are waiting for the client to have capacity (``relay.core.sessions.pacing``)."""
         self.received = 0
         self.received_bytes = 0
         self.handed = 0
@@ -282,6 +284,11 @@ class Session:
         self.keep(message)
         self.sent += 1
         return True
+
+    def report_drop(self, error: errors.RelayError, name: str = "") -> None:
+        """Record in the node's list of rejections that events for this session were dropped."""
+        if self.hub.on_refused is not None:
+            self.hub.on_refused(self, Message(kinds.EVENT, name), error)
 
     def control(self, message: Message) -> None:
         """Send a connection-level frame, which is neither counted nor buffered."""
@@ -438,6 +445,10 @@ def shorten(session: Session, memory: PersistentSessionState) -> None:
         session.unacked_bytes -= kept_bytes(unacked.popleft())
         session.hub.metrics.drops += 1
     memory.skip(session.sent + 1 - len(unacked))
+    if session.sent >= session.thinned:
+        session.thinned = session.sent + THINNED_AFTER
+        text = "the session's oldest messages were dropped to make room (stored_sessions.session_bytes_max)"
+        session.report_drop(errors.Full(text))
 
 
 def _thin_out(session: Session) -> None:

@@ -19,7 +19,7 @@ from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncodi
 from relay.dialects.fabrica import packets
 from relay.dialects.fabrica.packets import Packet
 from relay.dialects.length_prefixed import ONE_WAY_KINDS, LengthPrefixedProtocol, hello
-from relay.errors import FrameTooLarge, RemoteProtocolError, Unsupported
+from relay.errors import FrameTooLarge, RemoteProtocolError, Unauthenticated, Unsupported
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, write
 from relay.wire.message import Fields, Message
@@ -131,6 +131,9 @@ class FabricaProtocol(PackProtocol):
         self._admitted = self._admitted or (message.kind == kinds.REPLY and message.seq in self.asked)
         if self._admitted or message.kind == kinds.PULL:
             super().send(shared, key, flags)
+        elif message.kind in (kinds.EVENT, kinds.PUSH):
+            error = Unauthenticated("a message was dropped, because the client's login has not been answered")
+            self.line.rejected(error, message.kind, message.name)
 
     def pack_of(self, message: Message, asked: Packet | None) -> bytes:
         if self._raw:

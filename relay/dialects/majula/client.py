@@ -94,11 +94,14 @@ class MajulaClientProtocol(DialectProtocol):
             package = msgspec.json.decode(data, type=Package)
             shallow([package.args, package.result])
         except UNREADABLE as error:
-            self._done(Package(""), errors.BadBody(f"the package cannot be read: {error}"))
+            unreadable = errors.BadBody(f"the package cannot be read: {error}")
+            self.line.rejected(unreadable, 0)
+            self._done(Package(""), unreadable)
             return NOTHING
         try:
             return self._take(package, package.args or {})
         except errors.RelayError as error:
+            self.line.rejected(error, 0, package.topic)
             self._done(package, error)
             return NOTHING
 

@@ -256,7 +256,7 @@ class QueueProxy:
         else:
             consuming.deliveries += 1
             consuming.held[message.get(kinds.OFFSET, 0)] = consuming.deliveries
-            session.send(self._hub.fit(message, session))
+            session.send(self._hub.fit(message, session), ahead=True)  # bounded by the queue's held_bytes_max
 
     # --- cluster changes ----------------------------------------------------------------------------------------------
 

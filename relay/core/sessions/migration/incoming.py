@@ -293,7 +293,7 @@ class IncomingMigration:
             assert restored is not None
             session.memory = restored(leaving.memory)
             self._migrations.lasts(session, self._dialect)
-            self._migrations.sessions.stored.take_over(session, self._dialect, leaving.window_s)
+            self._migrations.sessions.stored.take_over(session, self._dialect, leaving.window_s, leaving.memory)
         clients = self._migrations.router.queues.clients
         if clients is not None:
             take_over(clients, session, leaving.consumed)

@@ -247,13 +247,14 @@ class OutgoingMigration:
         # Leave the stored copy unchanged until the session has arrived.
         stored, session.stored = session.stored, None
         will, waiting = migrations.sessions.wills.hand_over(session)
+        parts = {} if stored is None else stored.dump_positions()
         leaving = messages.FinalState(
             session.sent, session.handed, session.received, len(kept), tuple(session.calls),
             tuple((seq, getattr(each, "index", 0)) for seq, each in session.pending.items()),
             () if clients is None else hand_over(clients, session),
             None if will is None else messages.WillRecord.of(will), tuple(map(messages.WillRecord.of, waiting)),
             self._window_s,
-            dict(session.memory.hand_over()) if isinstance(session.memory, PersistentSessionState) else None,
+            {**session.memory.hand_over(), **parts} if isinstance(session.memory, PersistentSessionState) else None,
             presence.seen(migrations, session, self._missed), migrations.remote_nodes.knows(ORDER),
             positions.of(session), not caught_up, migrations.fences.numbers.get(session, 0),
         )  # fmt: skip

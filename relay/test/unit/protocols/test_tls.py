@@ -265,6 +265,16 @@ class ConnectionTests(TlsCase):
         error = self.assertRaises(SSL.Error, TlsClient(self.door().connect(), spoken=(b"h2",)).pump)
         self.assertIn("no application protocol", str(error))
 
+    def test_alpn_name_mqtt(self):
+        """The name is accepted by listeners that have MQTT, and by no others."""
+        door = self.door()
+        self.assertRaises(SSL.Error, TlsClient(door.connect(), spoken=(b"mqtt",)).pump)
+        context = context_of(Tls(certificate=self.certificate, key=self.key), ("mqtt",))
+        self.patch(TlsContexts, "serverConnectionForTLS", lambda *_: SSL.Connection(context, None))
+        client = TlsClient(self.door().connect(), spoken=(b"mqtt",))
+        client.pump()
+        self.assertEqual(client.tls.get_alpn_proto_negotiated(), b"mqtt")
+
     def test_plain_text(self):
         """Plain text on a listener with TLS is no protocol of it."""
         door = self.door()

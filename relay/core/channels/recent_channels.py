@@ -1,0 +1,53 @@
+"""Remembers which shared channels had publications recently.
+
+A history can be read only by channel name. When this node adopts a session that subscribes to a pattern, this table
+supplies the names of the channels in which the session may have missed something.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from relay.wire.name_table import NameTable
+
+GENERATION_MAX: Final = 20_000
+"""The number of channels in one generation. The table holds the current generation and the previous one."""
+SLACK_MS: Final = 60_000
+"""Allows for the publications that the store does not report individually, and for clock skew between nodes."""
+
+
+class _Entry:
+    __slots__ = ("at_ms", "channel")
+
+    def __init__(self, channel: str, at_ms: int) -> None:
+        self.channel = channel
+        self.at_ms = at_ms
+
+
+class RecentChannels:
+    """The time of the latest publication in each recently used channel, by realm."""
+
+    def __init__(self) -> None:
+        self._current: dict[str, NameTable[_Entry]] = {}
+        self._previous: dict[str, NameTable[_Entry]] = {}
+        self._entries: dict[tuple[str, str], _Entry] = {}
+        """The entries of the current generation, for a lookup in one step."""
+
+    def published(self, realm: str, channel: str, at_ms: int) -> None:
+        """Record a publication that was accepted at the Unix time ``at_ms``."""
+        entry = self._entries.get((realm, channel))
+        if entry is not None:
+            entry.at_ms = at_ms
+            return
+        if len(self._entries) >= GENERATION_MAX:
+            self._previous, self._current, self._entries = self._current, {}, {}
+        if realm not in self._current:
+            self._current[realm] = NameTable()
+        entry = self._entries[realm, channel] = _Entry(channel, at_ms)
+        self._current[realm].put(channel, entry)
+
+    def find(self, realm: str, pattern: str, since_ms: int) -> list[str]:
+        """Return the channels that match ``pattern`` and may have had a publication since ``since_ms``."""
+        tables = [each[realm] for each in (self._previous, self._current) if realm in each]
+        found = (entry for table in tables for entry in table.find(pattern))
+        return list({entry.channel: None for entry in found if entry.at_ms >= since_ms - SLACK_MS})

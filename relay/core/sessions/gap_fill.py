@@ -1,0 +1,206 @@
+"""Gives an adopted session the durable publications that it missed while no node was serving it.
+
+    adopted ─▶ subscribed again ─▶ for each channel: read after its position ─▶ add the live events ─▶ resumable
+
+The session counts as migrating until the fill is complete, so its client waits and then gets everything in order.
+Live events of a channel are buffered until the history has been read up to them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from relay import errors
+from relay.core.authorization import pattern_reaches
+from relay.core.channels.event_filters import is_from
+from relay.core.channels.histories import event_of
+from relay.core.sessions.positions import is_durable, receives
+from relay.core.sessions.session import kept_bytes
+from relay.interfaces.records import HistoryQuery, HistoryResult
+from relay.wire import kinds, names
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.channels.histories import HistoryManager
+    from relay.core.sessions.positions import ChannelPositions
+    from relay.core.sessions.session import Session
+
+READS_MAX: Final = 16
+"""The number of channels that are read at once for one session."""
+RETRY_S: Final = 0.25
+GIVE_UP_S: Final = 30.0
+"""How long a history may be unreadable before the session continues without the missing publications."""
+
+
+class _Gap:
+    """The progress in one channel.
+
+    Attributes:
+        offset: The last offset that the session has, or None if only ``since_ms`` is known.
+        live: The live events that have not been added to the session.
+        newest: The most recent live event, even if ``live`` has overflowed.
+    """
+
+    __slots__ = ("channel", "epoch", "live", "newest", "offset", "since_ms")
+
+    def __init__(self, channel: str, epoch: str = "", offset: int | None = None, since_ms: int = 0) -> None:
+        self.channel = channel
+        self.epoch = epoch
+        self.offset = offset
+        self.since_ms = since_ms
+        self.live: deque[Message] = deque()
+        self.newest: Message | None = None
+
+
+class GapFill:
+    """Fills the gaps of one session. Implements ``MigrationBuffer``. ``done`` is called if there were any."""
+
+    def __init__(
+        self, session: Session, positions: ChannelPositions, histories: HistoryManager, done: Callable[[], object]
+    ) -> None:
+        self._session = session
+        self._hub = session.hub
+        self._histories = histories
+        self._done = done
+        self._live_bytes = 0
+        self._give_up_at_s = self._hub.clock.seconds() + GIVE_UP_S
+        gaps = {channel: _Gap(channel, each.epoch, each.offset) for channel, each in positions}
+        for name, since_ms in sorted(positions.start_times(), key=lambda each: each[1]):
+            found = histories.recent.find(session.realm.name, name, since_ms) if names.is_pattern(name) else [name]
+            for channel in found:
+                if channel not in gaps and pattern_reaches(name, channel):
+                    gaps[channel] = _Gap(channel, since_ms=since_ms)
+        # The session may have lost subscriptions since it was stored, because its permissions have changed.
+        self._gaps = {name: gap for name, gap in gaps.items() if is_durable(session, name) and receives(session, name)}
+        self._unread = list(self._gaps.values())
+
+    def start(self) -> None:
+        """Start reading. Call this in the reactor iteration in which the session's subscriptions were restored."""
+        if self._gaps:
+            self._session.moving = self
+            for _ in range(READS_MAX):
+                self._next()
+
+    # --- MigrationBuffer ------------------------------------------------------------------------------------------
+
+    def sends(self, message: Message) -> bool:
+        """Treat an event like a live one. The session buffers other messages as usual."""
+        return message.kind == kinds.EVENT and bool(self.misses(message))
+
+    def closes(self, reason: int, text: str) -> bool:
+        """Return False, because the session can be closed here."""
+        return False
+
+    def misses(self, message: Message) -> bool | None:
+        """Buffer a live event of a channel whose gap is still open."""
+        gap = self._gaps.get(message.name)
+        if gap is None or not message.get(kinds.OFFSET) or message.get(kinds.GROUP) is not None:
+            return None
+        gap.newest = message
+        if self._live_bytes < self._hub.config.history.session_live_bytes_max:  # otherwise it is read later
+            self._live_bytes += kept_bytes(message)
+            gap.live.append(message)
+        return True
+
+    # --- reading --------------------------------------------------------------------------------------------------
+
+    def _next(self) -> None:
+        if self._unread:
+            self._hub.clock.callLater(0, self._read, self._unread.pop())
+
+    def _read(self, gap: _Gap) -> None:
+        if self._session.ended:
+            return
+        limits = self._hub.config.history
+        wanted = HistoryQuery(
+            self._session.realm.name, gap.channel, gap.offset or 0, 0, gap.since_ms if gap.offset is None else 0,
+            limits.page_messages_max, limits.page_bytes_max,
+        )  # fmt: skip
+        try:
+            plan = self._histories.plan(gap.channel)
+            if plan is None:
+                raise errors.Unsupported("the channel no longer has a history")
+            store = self._histories.store(plan)
+        except errors.RelayError as error:
+            self._retry(gap, error)
+        else:
+            store.read(wanted, partial(self._page, gap))
+
+    def _page(self, gap: _Gap, page: HistoryResult) -> None:
+        if self._session.ended:
+            return
+        if page.error is not None:
+            self._retry(gap, page.error)
+            return
+        if gap.offset and page.epoch != gap.epoch:
+            # The history was purged, so everything in the new one was missed.
+            gap.epoch, gap.offset = page.epoch, 0
+            if gap.newest is not None and gap.newest.get(kinds.EPOCH) != page.epoch:
+                gap.newest = None
+            self._read(gap)
+            return
+        gap.epoch = page.epoch
+        if gap.offset is not None and gap.offset < page.last and page.first > gap.offset + 1:
+            self._report(gap, errors.Gone("the history no longer has all that the session missed in a takeover"))
+        now_ms = int(self._hub.wall() * 1000)
+        for publication in page.publications:
+            self._add(event_of(publication, page.epoch, now_ms))
+        # An empty page means that any remaining publications have expired.
+        offset = page.publications[-1].offset if page.publications else max(page.last, gap.offset or 0)
+        while gap.live and gap.live[0].get(kinds.OFFSET) <= offset + 1:
+            event = self._pop(gap)
+            if event.get(kinds.OFFSET) == offset + 1 and gap.epoch in ("", event.get(kinds.EPOCH)):
+                gap.epoch, offset = event.get(kinds.EPOCH), offset + 1
+                self._add(event)
+        gap.offset = offset
+        # A page can be ahead of the live events, which would then repeat it. That is ruled out once they have reached
+        # the same offset, or once a later read, which waits for them, finds nothing new.
+        newest = 0 if gap.newest is None else gap.newest.get(kinds.OFFSET)
+        if newest == offset or (not page.publications and newest < offset):
+            self._close(gap)
+        elif page.publications:
+            self._hub.clock.callLater(0, self._read, gap)
+        else:
+            self._retry(gap, errors.Unavailable("the history is behind the live events"))
+
+    def _retry(self, gap: _Gap, error: errors.RelayError) -> None:
+        if error.temporary and self._hub.clock.seconds() < self._give_up_at_s:
+            self._hub.wheel.after(RETRY_S, partial(self._read, gap))
+            return
+        self._report(gap, errors.Gone(f"what the session missed in a takeover cannot be read: {error}"))
+        while gap.live:
+            event = self._pop(gap)
+            if event.get(kinds.EPOCH) != gap.epoch or event.get(kinds.OFFSET) > (gap.offset or 0):
+                self._add(event)
+        self._close(gap)
+
+    def _close(self, gap: _Gap) -> None:
+        while gap.live:
+            self._pop(gap)
+        del self._gaps[gap.channel]
+        self._next()
+        if not self._gaps:
+            self._session.moving = None
+            self._done()
+
+    def _pop(self, gap: _Gap) -> Message:
+        self._live_bytes -= kept_bytes(gap.live[0])
+        return gap.live.popleft()
+
+    def _add(self, event: Message) -> None:
+        """Add an event to the session, unless a disconnected session would not have received it."""
+        session = self._session
+        if event.flags & kinds.UNRELIABLE or (event.flags & kinds.NO_ECHO and is_from(event, session)):
+            return
+        try:
+            session.keep(self._hub.fit(event, session))
+        except errors.FilterError as error:  # possible only if the limits were lowered after it was stored
+            session.report_drop(error, event.name)
+        else:
+            session.sent += 1
+
+    def _report(self, gap: _Gap, error: errors.RelayError) -> None:
+        self._session.report_drop(error, gap.channel)

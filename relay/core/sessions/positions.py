@@ -1,0 +1,155 @@
+"""Tracks how far a persistent session has got in each durable channel.
+
+The positions are stored in the same write as the session's messages, so they always describe exactly what the stored
+session has received. A node that adopts the session reads everything after them from the history (``gap_fill``).
+
+They are stored as optional parts of the session. A version that does not know these parts deletes them with its first
+change to the session, so a position is never out of date.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
+from zlib import crc32
+
+import msgspec
+
+from relay.interfaces.records import POSITIONS_PART
+from relay.wire import kinds, names
+
+if TYPE_CHECKING:
+    from relay.core.sessions.session import Session
+    from relay.wire.message import Message
+
+PART: Final = POSITIONS_PART
+"""The name of the part that holds the start times. The buckets are stored as ``positions.0`` and so on."""
+BUCKETS: Final = 16
+"""The positions are split into this many parts, so that a message rewrites only a small one."""
+BUCKET_CHANNELS_MAX: Final = 64
+"""The number of channels per bucket that are tracked for patterns. Beyond it, the least recently used is evicted."""
+
+
+class Position(NamedTuple):
+    """The last publication that a session received in a channel, and the Unix time at which it did."""
+
+    epoch: str
+    offset: int
+    at_ms: int
+
+
+_decode_bucket: Final = msgspec.msgpack.Decoder(dict[str, Position]).decode
+_decode_times: Final = msgspec.msgpack.Decoder(tuple[dict[str, int], int]).decode
+
+
+class ChannelPositions:
+    """One session's positions.
+
+    A channel without a position has had no publication since the subscription began, or its position was evicted. For
+    such a channel, a time takes the place of the position.
+    """
+
+    __slots__ = ("_buckets", "_encoded", "_evicted_ms", "_session", "_since_ms")
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._buckets: dict[str, dict[str, Position]] = {}
+        self._encoded: dict[str, bytes] = {}
+        """The encoding of each part that has not changed since the last ``dump``."""
+        self._since_ms: dict[str, int] = {}
+        """When each subscription that can match a durable channel began."""
+        self._evicted_ms = 0
+        """The latest ``at_ms`` of an evicted position."""
+
+    def __iter__(self) -> Iterator[tuple[str, Position]]:
+        for bucket in self._buckets.values():
+            yield from bucket.items()
+
+    def start_times(self) -> Iterator[tuple[str, int]]:
+        """Yield each subscription with the time from which its channels without a position may have a gap."""
+        for name, since_ms in self._since_ms.items():
+            yield name, max(since_ms, self._evicted_ms + 1) if names.is_pattern(name) else since_ms
+
+    def received(self, event: Message) -> None:
+        """Advance a position if ``event`` is a durable publication that was delivered in the channel's order."""
+        fields = event.fields
+        if fields is None or kinds.OFFSET not in fields or event.kind != kinds.EVENT:
+            return
+        if not event.flags & kinds.RETAINED and kinds.GROUP not in fields and is_durable(self._session, event.name):
+            self._advance(event.name, fields.get(kinds.EPOCH, ""), fields[kinds.OFFSET])
+
+    def subscribed(self, channel: str, epoch: str, offset: int) -> None:
+        """Record the position at which a subscription to ``channel`` begins, unless the channel already has one."""
+        if channel not in self._buckets.get(_part_of(channel), ()) and is_durable(self._session, channel):
+            self._advance(channel, epoch, offset)
+
+    def subscriptions_changed(self) -> None:
+        """Add start times for new subscriptions, and delete what only the ended ones needed."""
+        session, before = self._session, self._since_ms
+        patterns = any(rule.history and rule.history.kind == "durable" for rule in session.hub.config.channels)
+        self._since_ms = {
+            name: before.get(name, each.since) for name, each in session.subscriptions.items()
+            if (patterns if each.channel.pattern else is_durable(session, name))
+        }  # fmt: skip
+        self._encoded.pop(PART, None)
+        if before.keys() <= self._since_ms.keys():
+            return
+        wild = [name for name in self._since_ms if names.is_pattern(name)]
+        for channel, _ in list(self):
+            if channel not in self._since_ms and not any(names.matches(each, channel) for each in wild):
+                del self._buckets[_part_of(channel)][channel]
+                self._encoded.pop(_part_of(channel), None)
+
+    def dump(self) -> Mapping[str, bytes]:
+        """Serialize the positions as named parts. A session without durable channels has none."""
+        if not self._since_ms:
+            return {}
+        encoded = self._encoded
+        if PART not in encoded:
+            encoded[PART] = msgspec.msgpack.encode((self._since_ms, self._evicted_ms))
+        for part in self._buckets.keys() - encoded.keys():
+            encoded[part] = msgspec.msgpack.encode(self._buckets[part])
+        return encoded
+
+    def load(self, parts: Mapping[str, bytes]) -> None:
+        """Load the positions among a session's ``parts``, and advance them over the messages that it holds."""
+        for part, value in parts.items():
+            if part == PART:
+                self._since_ms, self._evicted_ms = _decode_times(value)
+            elif part.startswith(PART):
+                self._buckets[part] = _decode_bucket(value)
+        for message in self._session.unacked or ():
+            self.received(message)
+        self.subscriptions_changed()
+
+    def _advance(self, channel: str, epoch: str, offset: int) -> None:
+        part = _part_of(channel)
+        bucket = self._buckets.setdefault(part, {})
+        before = bucket.pop(channel, None)
+        if before is not None and before.epoch == epoch:
+            offset = max(offset, before.offset)
+        subscribed = self._session.subscriptions
+        if len(bucket) >= BUCKET_CHANNELS_MAX + len(subscribed) // BUCKETS:
+            oldest = next((each for each in bucket if each not in subscribed), None)
+            if oldest is not None:
+                self._evicted_ms = max(self._evicted_ms, bucket.pop(oldest).at_ms)
+                self._encoded.pop(PART, None)
+        bucket[channel] = Position(epoch, offset, int(self._session.hub.wall() * 1000))
+        self._encoded.pop(part, None)
+
+
+def is_durable(session: Session, channel: str) -> bool:
+    """Return whether ``channel`` has a durable history."""
+    history = None if channel.startswith("$") else session.hub.rule(channel).history
+    return history is not None and history.kind == "durable"
+
+
+def receives(session: Session, name: str) -> bool:
+    """Return whether ``session`` subscribes to the channel ``name``, directly or by pattern."""
+    return name in session.subscriptions or (
+        session.subscribed_patterns > 0 and any(session in each.members for each in session.realm.patterns.match(name))
+    )
+
+
+def _part_of(channel: str) -> str:
+    return f"{PART}.{crc32(channel.encode()) % BUCKETS}"

@@ -1,0 +1,194 @@
+"""Tests that a persistent MQTT session gets every durable publication exactly once, whatever happens to its node."""
+
+from __future__ import annotations
+
+from relay.core.sessions import positions
+from relay.core.sessions.persistence import PersistentSession
+from relay.dialects.mqtt import session_state
+from relay.test.support.fixtures.mqtt import Published, ack, publish, subscribe, unsubscribe
+from relay.test.unit.cluster.slots.test_slot_sessions import Case
+
+
+class GapFillTests(Case):
+    """``ann`` subscribes on node 1, and ``bob`` publishes on node 2."""
+
+    def setUp(self):
+        self.begin()
+        for node in self.all.cores:
+            self.all.share_histories(node)
+        self.ids = 0
+        self.delivered = []
+        self.unreleased = set()
+
+    def listen(self, *filters):
+        self.ann = self.connected(1, "ann", clean=False)
+        self.said(self.ann, subscribe(1, *filters, options=2))
+
+    def send(self, *payloads, topic="disk/a"):
+        for payload in payloads:
+            self.ids += 1
+            self.bob.raw(publish(topic, payload, 2, self.ids))
+            self.assertEqual(self.all.until(self.bob.heard), [(0x50, self.ids, 0)])
+
+    def receive(self, packets):
+        """Play the receiver's part of QoS 2 until the server is silent."""
+        while packets:
+            answers = []
+            for each in packets:
+                if isinstance(each, Published):
+                    if each.id not in self.unreleased:
+                        self.delivered.append(each.payload)
+                    self.unreleased.add(each.id)
+                    answers.append(ack(0x50, each.id))
+                elif each[0] == 0x62:
+                    self.unreleased.discard(each[1])
+                    answers.append(ack(0x70, each[1]))
+            packets = self.said(self.ann, *answers)
+
+    def reconnect(self, node=3):
+        self.ann = self.connected(node, "ann", clean=False)
+        self.assertEqual(self.ann.welcome[1:], (1, 0))
+        self.receive(self.ann.got)
+
+    def test_node_dies(self):
+        self.listen("disk/a")
+        self.send(b"1")
+        self.receive(self.said(self.ann))
+        self.send(b"2")
+        self.all.kill(1)
+        self.send(b"3", b"4")
+        self.reconnect()
+        self.send(b"5")
+        self.receive(self.said(self.ann))
+        self.assertEqual(self.delivered, [b"1", b"2", b"3", b"4", b"5"])
+
+    def test_publications_before_the_subscription_are_not_replayed(self):
+        self.send(b"old")
+        self.listen("disk/a")
+        self.all.kill(1)
+        self.send(b"new")
+        self.reconnect()
+        self.assertEqual(self.delivered, [b"new"])
+
+    def test_continuous_traffic_during_a_partition(self):
+        """The isolated node sends nothing that the adopting node will send again."""
+        self.listen("disk/a")
+        payloads = [b"%d" % number for number in range(60)]
+        for number, payload in enumerate(payloads):
+            self.send(payload)
+            if number == 3:
+                self.all.part(1)
+            self.all.run(0.03)
+            self.receive(self.ann.heard())
+        self.all.run(9)
+        self.receive(self.ann.heard())
+        self.reconnect()
+        self.assertEqual(self.delivered, payloads)
+
+    def test_wildcard_covers_channels_that_the_session_has_never_seen(self):
+        self.send(b"old", topic="disk/b")
+        self.all.run(0.01)
+        self.listen("disk/#")
+        self.send(b"a1")
+        self.receive(self.said(self.ann))
+        self.all.kill(1)
+        for name in "abc":
+            self.send(name.encode() + b"2", topic=f"disk/{name}")
+        self.reconnect()
+        self.assertEqual(sorted(self.delivered), [b"a1", b"a2", b"b2", b"c2"])
+
+    def test_evicted_positions_cause_neither_loss_nor_duplicates(self):
+        self.patch(positions, "BUCKETS", 1)
+        self.patch(positions, "BUCKET_CHANNELS_MAX", 1)
+        self.listen("disk/+")
+        for name in "abcdef":
+            self.send(name.encode(), topic=f"disk/{name}")
+            self.receive(self.said(self.ann))
+        self.all.kill(1)
+        self.send(b"x")
+        self.reconnect()
+        self.assertEqual(b"".join(self.delivered), b"abcdefx")
+
+    def test_time_without_a_subscription_is_not_a_gap(self):
+        self.listen("disk/a")
+        self.send(b"1")
+        self.receive(self.said(self.ann))
+        self.said(self.ann, unsubscribe(2, "disk/a"))
+        self.send(b"unwanted")
+        self.said(self.ann, subscribe(3, "disk/a", options=2))
+        self.all.kill(1)
+        self.send(b"2")
+        self.reconnect()
+        self.assertEqual(self.delivered, [b"1", b"2"])
+
+    def test_positions_migrate_with_the_session(self):
+        self.listen("disk/#")
+        self.send(b"1")
+        self.receive(self.said(self.ann))
+        self.ann.lose()
+        self.reconnect(3)
+        self.all.run(0.5)
+        (session,) = [each for each in self.all.cores[3].hub.sessions.values() if each.device == "ann"]
+        self.assertEqual([(name, each.offset) for name, each in session.stored.positions], [("disk.a", 1)])
+        self.all.kill(3)
+        self.send(b"2")
+        self.reconnect(1)
+        self.assertEqual(self.delivered, [b"1", b"2"])
+
+    def test_repeated_subscribe_does_not_interrupt_the_flow(self):
+        self.listen("disk/a")
+        payloads = [b"%d" % number for number in range(12)]
+        for number, payload in enumerate(payloads, 1):
+            self.bob.raw(publish("disk/a", payload, 2, number))
+            self.all.run(0.001 * number)
+            self.ann.raw(subscribe(number, "disk/a", options=2))
+            self.receive(self.said(self.ann))
+        self.assertEqual(self.delivered, payloads)
+
+    def test_session_stored_without_positions(self):
+        """Earlier versions store neither positions nor keys. Their sessions load, and are complete from then on."""
+        dump = session_state.MqttSessionState.dump
+        patches = [
+            self.patch(PersistentSession, "dump_positions", lambda self: {}),
+            self.patch(
+                session_state.MqttSessionState, "dump",
+                lambda self: {name: part for name, part in dump(self).items() if name != session_state.KEYS},
+            ),
+        ]  # fmt: skip
+        self.listen("disk/a")
+        self.send(b"1")
+        self.receive(self.said(self.ann))
+        self.all.kill(1)
+        for each in patches:
+            each.restore()
+        self.reconnect(3)
+        self.all.restart(1)
+        self.all.share_histories(1)
+        self.all.kill(3)
+        self.send(b"2")
+        self.reconnect(1)
+        self.assertEqual(self.delivered, [b"1", b"2"])
+
+    def test_isolated_node_does_not_confirm_what_it_cannot_store(self):
+        self.listen("disk/a")
+        self.all.part(1)
+        self.all.run(2.5)
+        self.assertEqual(self.said(self.ann, subscribe(2, "u")), [])
+        self.assertTrue(self.ann.ended)
+        self.assertEqual(self.connected(1, "ann", clean=False).welcome[2], 3)
+
+    def test_resent_qos2_publication_is_stored_once(self):
+        """The node dies after the history has the message, but before the session records its packet ID."""
+        self.said(self.bob, subscribe(1, "disk/a"))
+        ann = self.connected(1, "ann", clean=False)
+        self.patch(self.all.cores[1].sessions.stored, "submit", lambda: None)
+        ann.raw(publish("disk/a", b"x", 2, 7))
+        self.assertEqual(len(self.all.until(self.bob.heard)), 1)
+        self.all.kill(1)
+        ann = self.connected(3, "ann", clean=False)
+        ann.raw(publish("disk/a", b"x", 2, 7, again=True))
+        self.assertEqual(self.all.until(ann.heard), [(0x50, 7, 0)])
+        self.assertEqual(self.said(self.bob), [])
+        self.assertEqual(self.said(ann, ack(0x62, 7)), [(0x70, 7, 0)])
+        self.said(ann, publish("disk/a", b"x", 2, 7))
+        self.assertEqual(len(self.bob.heard()), 1, "the same payload with a released ID is a new message")

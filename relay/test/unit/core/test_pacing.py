@@ -1,0 +1,151 @@
+"""Tests that what the server sends on its own initiative never disconnects a client that is reading."""
+
+from __future__ import annotations
+
+import json
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Config, Limits, QueueRule, Slow
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.listener import Door
+from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, subscribe
+from relay.test.support.fixtures.queue import QueueCore
+from relay.test.unit.core.test_stored_sessions import Disk
+from relay.wire import kinds
+
+
+def narrow(transport):
+    """Make a transport behave like a slow link: it pauses its producer after each write."""
+    write = transport.io.write
+
+    def pausing(data):
+        write(data)
+        if transport.producer is not None:
+            transport.producer.pauseProducing()
+
+    transport.io.write = pausing
+
+
+def drain(transport):
+    """Let a transport that ``narrow`` has paused accept one more write."""
+    if transport.producer is not None:
+        transport.producer.resumeProducing()
+
+
+class MqttPacingTests(SynchronousTestCase):
+    def setUp(self):
+        self.node = MqttNode(Disk(), waiting_max=50)
+        self.eve = self.node.core.guest("eve")
+
+    def read(self, client, count):
+        """Read and acknowledge over a slow link until ``count`` messages have arrived, and return their topics."""
+        topics = []
+        for _ in range(1000):
+            drain(client.transport)
+            self.node.core.clock.advance(0.13)
+            got = [each for each in client.heard() if isinstance(each, Published)]
+            topics += [each.topic for each in got]
+            client.raw(*[ack(0x40, each.id) for each in got])
+            if len(topics) >= count or client.ended:
+                break
+        self.assertFalse(client.ended)
+        return topics
+
+    def publish(self, count, size, flags=0):
+        for number in range(count):
+            self.eve.send(kinds.PUBLISH, f"cam.{number}", b"x" * size, flags=flags, seq=0)
+        return [f"cam/{number}" for number in range(count)]
+
+    def test_full_offline_queue(self):
+        client = self.node.connected(clean=False)
+        client.subscribe("cam/#", options=1)
+        client.lose()
+        topics = self.publish(104, 100_000)
+        client = self.node.client(clean=False)
+        narrow(client.transport)
+        self.assertEqual(self.read(client, 104), topics)
+
+    def test_many_small_retained_messages(self):
+        topics = self.publish(5000, 4, kinds.RETAINED)
+        client = self.node.connected()
+        client.raw(subscribe(1, "cam/#", options=1))
+        self.assertEqual(sorted(self.read(client, 5000)), sorted(topics))
+
+    def test_large_retained_messages_by_many_filters(self):
+        """They exceed both the slow-consumer limit and what a persistent session can hold."""
+        topics = self.publish(80, 200_000, kinds.RETAINED)
+        client = self.node.connected(clean=False)
+        narrow(client.transport)
+        client.raw(subscribe(1, *topics, options=1))
+        self.assertEqual(sorted(self.read(client, 80)), sorted(topics))
+
+    def test_retained_messages_wait_for_a_disconnected_session(self):
+        topics = self.publish(80, 200_000, kinds.RETAINED)
+        client = self.node.connected(clean=False)
+        client.asked(subscribe(1, "cam/#", options=1))
+        client.lose()
+        self.node.core.pass_time(10)
+        self.assertEqual(sorted(self.read(self.node.client(clean=False), 80)), sorted(topics))
+
+
+class NativePacingTests(SynchronousTestCase):
+    """A client of relay's own protocol, on a slow link with a small send queue."""
+
+    def connect(self, core):
+        self.core, self.door = core, Door("relay", slow=Slow(queue_bytes_max=10_000))
+        self.door.listener_context.gate = core.gate
+        self.client = self.door.connect()
+        self.send({"kind": "hello", "body": {"user": "ann"}})
+        self.door.turn()
+        self.client.take()
+        narrow(self.client)
+        self.outbox = self.client.producer
+
+    def send(self, *frames):
+        self.client.feed("".join(json.dumps(each) + "\n" for each in frames).encode())
+
+    def read(self):
+        """Return all frames, and check that the backlog stays near one page."""
+        frames = []
+        for _ in range(60):
+            self.core.clock.advance(0.13)
+            self.assertLess(self.outbox.queued_bytes, 2 * self.core.config.history.page_bytes_max)
+            drain(self.client)
+            self.door.turn()
+            frames += map(json.loads, self.client.take().splitlines())
+        self.assertEqual(self.client.ended, "")
+        return frames
+
+    def test_queue_and_inbox(self):
+        for queue, kind, fields in (("jobs", kinds.ENQUEUE, {"queue": "jobs"}), ("$inbox", kinds.PUSH, {"user": "ann"})):
+            core = QueueCore(QueueRule(pattern="jobs"))
+            eve = core.guest("eve")
+            for _ in range(40):
+                eve.send(kind, "job", b"x" * 50_000, level=1, **fields)
+                core.turn()
+            self.connect(core)
+            self.send({"kind": "consume", "name": queue, "seq": 1, "credits": 100})
+            self.assertEqual([each["offset"] for each in self.read() if each["kind"] == "push"], list(range(1, 41)))
+
+    def crowd(self, config=None):
+        core = Core(config)
+        for number in range(50):
+            core.guest(f"user{number}").send(kinds.SUBSCRIBE, "hall", {"info": "x" * 900})
+        self.connect(core)
+
+    def test_presence_lists(self):
+        self.crowd()
+        self.send(*[{"kind": "presence", "name": "hall", "seq": seq} for seq in range(1, 31)])
+        self.assertEqual([each["seq"] for each in self.read()], list(range(1, 31)))
+
+    def test_presence_lists_in_replies_to_subscribe(self):
+        self.crowd()
+        body = {"presence": True}
+        self.send(*[{"kind": "subscribe", "name": "hall", "seq": seq, "body": body} for seq in range(1, 31)])
+        self.assertEqual([each["seq"] for each in self.read() if each["kind"] == "reply"], list(range(1, 31)))
+
+    def test_waiting_requests_are_bounded(self):
+        self.crowd(Config(limits=Limits(subscriptions_max=5, pending_pulls_max=5)))
+        self.send(*[{"kind": "presence", "name": "hall", "seq": seq} for seq in range(1, 31)])
+        self.assertEqual(self.client.ended, "half")

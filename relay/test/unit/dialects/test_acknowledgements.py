@@ -1,0 +1,264 @@
+"""Tests that no protocol acknowledges a publication that was not stored.
+
+Each row of ``PROTOCOLS`` sends one publication to a durable channel and returns a function that reports what the
+client has been told. Each row runs against a store that works, and against every temporary error and unknown outcome.
+"""
+
+from __future__ import annotations
+
+import json
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.admin.auth import ApiKeyAuthenticator
+from relay.admin.grpc import schema
+from relay.admin.grpc.service import GrpcAdminService
+from relay.config import ChannelHistory, ChannelRule, Config
+from relay.config.api import Api
+from relay.config.due import Due, DueRoute
+from relay.dialects.cable import packets as cable
+from relay.dialects.teleport import frames as teleport
+from relay.http.site import Route
+from relay.http2.status import GrpcError
+from relay.test.support.fixtures.api import HERE, ApiCase
+from relay.test.support.fixtures.centrifuge import CentrifugeNode
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.http import Later, Talk
+from relay.test.support.fixtures.listener import Door
+from relay.test.support.fixtures.majula_web import WebCase
+from relay.test.support.fixtures.mqtt import V3, V5, MqttNode, publish
+from relay.test.support.fixtures.wamp import WampNode
+from relay.wire import kinds
+
+CONFIG = Config(channels=(ChannelRule(pattern="**", history=ChannelHistory(kind="durable")),))
+ACKNOWLEDGED, FAILED, CLOSED, SILENT = "acknowledged", "failed", "closed", "silent"
+FAILURES = [
+    *(each() for each in errors.BY_CODE.values() if each.temporary or each.outcome == "unknown"),
+    errors.Unavailable(outcome="unknown"),
+    errors.LimitExceeded(outcome="unknown"),
+    errors.Refused(temporary=True),
+]
+
+
+def verdict(answers, succeeded):
+    """Summarize a list that holds at most one answer."""
+    if not answers:
+        return SILENT
+    (answer,) = answers
+    return ACKNOWLEDGED if succeeded(answer) else FAILED
+
+
+def stream(core, protocol, first=b"", **options):
+    """Connect to a stream listener and send ``first``. Return the transport and a function that reads from it."""
+    door = Door(protocol, **options)
+    door.listener_context.gate = core.gate
+    transport = door.connect()
+    transport.feed(first)
+
+    def read():
+        door.turn()
+        return transport.take()
+
+    read()
+    return transport, read
+
+
+def native(case):
+    core = Core(CONFIG)
+    guest = core.guest()
+    guest.send(kinds.PUBLISH, "a", b"1")
+    return core, lambda: verdict(guest.take(), lambda answer: answer.kind == kinds.REPLY)
+
+
+def mqtt(level, qos, clean):
+    def send(case):
+        node = MqttNode(core=Core(CONFIG))
+        client = node.connected(level=level, clean=clean)
+        client.raw(publish("a", b"1", qos, 1, level=level))
+
+        def told():
+            answers = client.heard()
+            return CLOSED if client.ended and not answers else verdict(answers, lambda answer: answer[2] < 0x80)
+
+        return node.core, told
+
+    return send
+
+
+def wamp(case):
+    node = WampNode(Core(CONFIG))
+    client = node.client()
+    client.say(16, 1, {"acknowledge": True}, "a", [1])
+    return node.core, lambda: verdict(client.heard(), lambda answer: answer[0] == 17)
+
+
+def centrifuge(case):
+    node = CentrifugeNode()
+    node.core.hub.reconfigure(CONFIG)
+    client = node.client()
+    client.say({"id": 9, "publish": {"channel": "a", "data": 1}})
+    return node.core, lambda: verdict(client.heard(), lambda answer: "error" not in answer)
+
+
+def teleport_call(case):
+    core = Core(CONFIG)
+    transport, read = stream(core, "teleport")
+    frame = teleport.Frame(teleport.CALL, b"1", "/relay/publish", ord("j"), b"1", {"relay.channel": "a"})
+    transport.feed(teleport.write(teleport.V6, frame))
+
+    def told():
+        data = read()
+        return verdict([teleport.read(teleport.V6, data, 10_000)] if data else [], lambda answer: not answer.status)
+
+    return core, told
+
+
+def cable_message(case):
+    core = Core(CONFIG)
+    transport, read = stream(core, "cable", cable.packet(cable.CONNECT, b"\x01\x01u\x01c\0\0"))
+    transport.feed(bytes.fromhex("2008 01 01 02026331 6869"))
+    return core, lambda: verdict(list(filter(None, [read()])), bool)
+
+
+def due_frame(case):
+    core = Core(CONFIG)
+    transport, read = stream(core, "due", due=Due(routes=(DueRoute(route=3, name="a", kind="publish"),)))
+    transport.feed(bytes.fromhex("00000007 00 0003 0001 6869"))
+    return core, lambda: verdict(list(filter(None, [read()])), bool)
+
+
+def fabrica_call(case):
+    """Fabrica has only calls, so the publication is made by a provider, which passes on the result."""
+    core = Core(CONFIG)
+    provider = core.guest()
+    provider.send(kinds.REGISTER, "fabrica.1.1")
+    transport, read = stream(core, "fabrica")
+    pack = json.dumps({"mod": 1, "seq": 1}).encode()
+    transport.feed(len(pack).to_bytes(4) + pack)
+    (call,) = provider.take(kinds.PULL)
+    provider.send(kinds.PUBLISH, "a", b"1")
+
+    def told():
+        for answer in provider.take():
+            answer.seq = call.seq
+            provider.connection.receive(answer)
+        return verdict(list(filter(None, [read()])), bool)
+
+    return core, told
+
+
+def majula(case):
+    web = WebCase()
+    web.mktemp, web.addCleanup = case.mktemp, case.addCleanup
+    web.use(channels=CONFIG.channels)
+    return web
+
+
+def majula_socket(case):
+    web = majula(case)
+    socket = web.socket("/majula/ws/ann")
+    answers = socket.send({"method": "PUBLISH", "topic": "a", "args": {"n": 1}})
+    return web.core, lambda: verdict(answers + socket.take(), bool)
+
+
+def majula_http(case):
+    web = majula(case)
+    transport = web.begin("/majula/pub?topic=a&msg=1")
+
+    def told():
+        web.door.turn()
+        return verdict(list(filter(None, [transport.take()])), lambda answer: answer.startswith(b"HTTP/1.1 200"))
+
+    return web.core, told
+
+
+def api():
+    found = ApiCase()
+    found.make_core = lambda: Core(CONFIG)
+    found.setUp()
+    return found
+
+
+def http(case):
+    found = api()
+    found.send("publish/a", b"1")
+    return found.core, lambda: verdict(found.talk.ask(b""), lambda answer: answer.status == 200)
+
+
+def grpc(case):
+    found = api()
+    keys = ApiKeyAuthenticator(Api(this_machine="publish"), found.core.hub.wheel)
+    if not _services:  # generating the message classes is slow
+        _services.append(GrpcAdminService(found.dispatcher, keys, 10_000, bool, found.core.hub.wheel, {}))
+    (service,) = _services
+    service._dispatcher = found.dispatcher
+    method = service.methods[schema.file().path("Publish")].args[0]
+    parsed = Later()
+    found.talk = Talk(Route("POST", "/api/v1/x", parsed), client=HERE)
+    found.send("x")
+    answers = []
+    Deferred.fromCoroutine(method(parsed.requests[0], b"\x0a\x01a")).addBoth(answers.append)
+
+    def told():
+        for each in answers:
+            if not isinstance(each, bytes):
+                each.trap(GrpcError)
+        return verdict(answers, lambda answer: isinstance(answer, bytes))
+
+    return found.core, told
+
+
+_services = []
+
+PROTOCOLS = {
+    # name: (how to publish, what a success looks like, what a failure looks like)
+    "relay": (native, ACKNOWLEDGED, FAILED),
+    "mqtt 3, QoS 1": (mqtt(V3, 1, True), ACKNOWLEDGED, CLOSED),
+    "mqtt 3, QoS 2": (mqtt(V3, 2, True), ACKNOWLEDGED, CLOSED),
+    "mqtt 3, QoS 2, persistent": (mqtt(V3, 2, False), ACKNOWLEDGED, CLOSED),
+    "mqtt 5, QoS 1": (mqtt(V5, 1, True), ACKNOWLEDGED, FAILED),
+    "mqtt 5, QoS 2": (mqtt(V5, 2, True), ACKNOWLEDGED, FAILED),
+    "wamp": (wamp, ACKNOWLEDGED, FAILED),
+    "centrifuge": (centrifuge, ACKNOWLEDGED, FAILED),
+    "teleport": (teleport_call, ACKNOWLEDGED, FAILED),
+    "fabrica": (fabrica_call, ACKNOWLEDGED, SILENT),
+    "cable": (cable_message, SILENT, SILENT),
+    "due": (due_frame, SILENT, SILENT),
+    "majula, WebSocket": (majula_socket, SILENT, SILENT),
+    "majula, HTTP": (majula_http, ACKNOWLEDGED, FAILED),
+    "http": (http, ACKNOWLEDGED, FAILED),
+    "grpc": (grpc, ACKNOWLEDGED, FAILED),
+}
+
+
+class AcknowledgementTests(SynchronousTestCase):
+    def outcome(self, send, error):
+        """Return what the client is told once the store has answered. Until then it must be told nothing."""
+        core, told = send(self)
+        core.durable.failing = error
+        core.clock.advance(0)
+        self.assertEqual(told(), SILENT)
+        core.store()
+        core.clock.advance(0)
+        self.assertEqual(len(core.durable.appended), 1)
+        return told()
+
+    def test_only_stored_publications_are_acknowledged(self):
+        for name, (send, success, failure) in PROTOCOLS.items():
+            self.assertEqual(self.outcome(send, None), success, name)
+            for error in FAILURES:
+                self.assertEqual(self.outcome(send, error), failure, f"{name}: {error!r}, {error.outcome}")
+
+    def test_mqtt_3_drops_what_can_never_be_stored(self):
+        """Without an acknowledgement, the client would reconnect and resend forever."""
+        self.assertEqual(self.outcome(mqtt(V3, 1, True), errors.LimitExceeded()), ACKNOWLEDGED)
+
+    def test_mqtt_3_acknowledges_nothing_after_a_message_that_must_be_resent(self):
+        node = MqttNode(core=Core(CONFIG))
+        client = node.connected()
+        node.core.durable.failing = errors.Unavailable()
+        client.raw(publish("a", b"1", 1, 1), publish("$invalid", b"2", 1, 2))
+        node.core.store()
+        self.assertEqual((client.heard(), client.ended), ([], True))
