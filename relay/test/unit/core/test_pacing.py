@@ -118,11 +118,11 @@ class NativePacingTests(SynchronousTestCase):
         return frames
 
     def test_queue_and_inbox(self):
-        for queue, kind, fields in (("jobs", kinds.ENQUEUE, {"queue": "jobs"}), ("$inbox", kinds.PUSH, {"user": "ann"})):
+        for queue, fields in (("jobs", {"queue": "jobs"}), ("$inbox", {"user": "ann"})):
             core = QueueCore(QueueRule(pattern="jobs"))
             eve = core.guest("eve")
             for _ in range(40):
-                eve.send(kind, "job", b"x" * 50_000, level=1, **fields)
+                eve.send(kinds.PUSH, "job", b"x" * 50_000, level=1, **fields)
                 core.turn()
             self.connect(core)
             self.send({"kind": "consume", "name": queue, "seq": 1, "credits": 100})

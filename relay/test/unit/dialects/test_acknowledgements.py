@@ -160,7 +160,7 @@ def majula_socket(case):
     web = majula(case)
     socket = web.socket("/majula/ws/ann")
     answers = socket.send({"method": "PUBLISH", "topic": "a", "args": {"n": 1}})
-    return web.core, lambda: verdict(answers + socket.take(), bool)
+    return web.core, lambda: verdict(answers + socket.take(), lambda answer: answer["method"] != "ERROR")
 
 
 def majula_http(case):
@@ -226,7 +226,7 @@ PROTOCOLS = {
     "fabrica": (fabrica_call, ACKNOWLEDGED, SILENT),
     "cable": (cable_message, SILENT, SILENT),
     "due": (due_frame, SILENT, SILENT),
-    "majula, WebSocket": (majula_socket, SILENT, SILENT),
+    "majula, WebSocket": (majula_socket, SILENT, FAILED),
     "majula, HTTP": (majula_http, ACKNOWLEDGED, FAILED),
     "http": (http, ACKNOWLEDGED, FAILED),
     "grpc": (grpc, ACKNOWLEDGED, FAILED),
