@@ -190,11 +190,11 @@ class DialectProtocol:
     """How long the session stays resumable, or None for the default. Read when the connection is lost."""
     busy = False
     """Whether the client has a backlog. Shared subscriptions then prefer members that have capacity."""
-    backlog_bytes = 0
+    own_queue_bytes = 0
     """The size of the messages that the protocol has queued for the client. Replays wait until it is small."""
     password_optional = False
     """Whether to ignore the client's password on a node that has no credentials to check it against."""
-    closing: tuple[int, str] | None = None
+    pending_close: tuple[int, str] | None = None
     """The close reason and text that were passed to ``DialectOutput.disconnect``."""
     declines = False
     """Whether the client may decline a call so that another provider gets it (``kinds.BEYOND``)."""

@@ -138,7 +138,7 @@ class StreamOutput:
 
     def disconnect(self, reason: int, text: str) -> None:
         """Close the connection in the next reactor iteration. The first reason given is the one that is reported."""
-        self.machine.closing = self.machine.closing or (reason, text)
+        self.machine.pending_close = self.machine.pending_close or (reason, text)
         self.outbox.overflow()
 
     def rejected(self, error: RelayError, kind: int, name: str = "") -> None:

@@ -119,7 +119,7 @@ class Peer(BufferedPeer):
         line = self._line
         if line is None:
             return self.outbox.queued_bytes
-        return self.outbox.queued_bytes + line.machine.backlog_bytes + (0 if line.gate is None else line.gate.bytes)
+        return self.outbox.queued_bytes + line.machine.own_queue_bytes + (0 if line.gate is None else line.gate.bytes)
 
     def unsent(self) -> int:
         """Return how many of the session's frames are known never to have reached the transport.

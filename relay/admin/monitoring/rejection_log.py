@@ -109,7 +109,7 @@ class RejectionLog:
         if reason not in ORDINARY:
             who = {} if session is None else {"user": session.user, "session": session.id, "realm": session.realm.name}
             name = kinds.CLOSE_REASONS[reason][0]
-            self.note("connection", name, text, address=peer.address, listener=peer.listener, **who)
+            self.note("connection", name, text, address=peer.address, listener=peer.listener, logged=False, **who)
 
     def arrival(self, address: str, listener: str, reason: int) -> None:
         """Record a connection that admission control closed immediately."""

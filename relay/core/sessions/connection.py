@@ -424,7 +424,7 @@ class Connection(TimerEntry):
 
         The close is deferred because this is called in the middle of a delivery.
         """
-        closing = None if self.peer.machine is None else self.peer.machine.closing
+        closing = None if self.peer.machine is None else self.peer.machine.pending_close
         self._gate.hub.clock.callLater(0, self.close, *(closing or (kinds.SLOW_CONSUMER,)))
 
 

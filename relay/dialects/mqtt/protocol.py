@@ -327,7 +327,7 @@ class MqttProtocol(DialectProtocol):
         return self._session_state.window.backlog_bytes > 0
 
     @property
-    def backlog_bytes(self) -> int:  # type: ignore[override]  # a plain attribute in the base class
+    def own_queue_bytes(self) -> int:  # type: ignore[override]  # a plain attribute in the base class
         return self._session_state.window.backlog_bytes
 
     def close_code(self, reason: int) -> int:

@@ -34,6 +34,8 @@ from relay.wire import kinds
 
 CONFIG = Config(channels=(ChannelRule(pattern="**", history=ChannelHistory(kind="durable")),))
 ACKNOWLEDGED, FAILED, CLOSED, SILENT = "acknowledged", "failed", "closed", "silent"
+PUBLISH_TO_A = b"\xa2\x01\x01a"
+"""The protobuf message ``Publish``, with only its field 20, ``channel``."""
 FAILURES = [
     *(each() for each in errors.BY_CODE.values() if each.temporary or each.outcome == "unknown"),
     errors.Unavailable(outcome="unknown"),
@@ -199,7 +201,7 @@ def grpc(case):
     found.talk = Talk(Route("POST", "/api/v1/x", parsed), client=HERE)
     found.send("x")
     answers = []
-    Deferred.fromCoroutine(method(parsed.requests[0], b"\x0a\x01a")).addBoth(answers.append)
+    Deferred.fromCoroutine(method(parsed.requests[0], PUBLISH_TO_A)).addBoth(answers.append)
 
     def told():
         for each in answers:
@@ -239,7 +241,7 @@ class AcknowledgementTests(SynchronousTestCase):
         core, told = send(self)
         core.durable.failing = error
         core.clock.advance(0)
-        self.assertEqual(told(), SILENT)
+        self.assertEqual(told(), SILENT, send)
         core.store()
         core.clock.advance(0)
         self.assertEqual(len(core.durable.appended), 1)
