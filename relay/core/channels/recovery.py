@@ -319,7 +319,8 @@ class Recovery:
             stored.changed()
         if self._seq:
             result = Subscribed(recovered, position, page.epoch or self._histories.beginning(self._plan, page))
-            self._session.send(write(kinds.REPLY, self._answer() | msgspec.to_builtins(result), self._seq), ahead=True)
+            listed = self._subscription.options.presence  # a presence list can be large, and was paced
+            self._session.send(write(kinds.REPLY, self._answer() | msgspec.to_builtins(result), self._seq), ahead=listed)
         retained = page.retained
         if self._subscription.options.retained and retained is not None and retained.offset <= position:
             event = event_of(retained, page.epoch, int(self._hub.wall() * 1000))

@@ -29,6 +29,7 @@ from relay.config.auth import Permit
 from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.identity import Identity
 from relay.core.sessions.identity_record import IdentityRecord
+from relay.core.sessions.outbox import AHEAD
 from relay.core.sessions.positions import ChannelPositions
 from relay.core.sessions.session import shorten
 from relay.dialects.base import PersistentSessionState
@@ -118,11 +119,13 @@ class WriteBarrier:
     def release(self) -> None:
         """Write, in order, the buffered frames whose batch has been stored."""
         self._open = True
+        # The store has turned these frames into a burst. That must not count against a client that was keeping up.
+        ahead = 0 if self.line.outbox.paused else AHEAD
         try:
             while self._frames and self._frames[0][0] <= self._stored.done:
-                frame = self._frames.popleft()[1]
-                self.bytes -= len(frame[0]) + len(frame[1])
-                self.line.write(*frame)
+                head, body, key, flags = self._frames.popleft()[1]
+                self.bytes -= len(head) + len(body)
+                self.line.write(head, body, key, flags | ahead)
         finally:
             self._open = False
 

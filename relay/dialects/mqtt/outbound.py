@@ -7,8 +7,7 @@
 A message is retransmitted only after a reconnect: with the same packet ID and DUP, or as PUBREL if PUBREC had arrived.
 QoS 1 and 2 messages are queued once the client's Receive Maximum or ``mqtt.in_flight_bytes_max`` is reached.
 
-Bursts that the server causes are bounded by that window, and do not count towards the slow-consumer limit. They are
-replays, messages from the queue, and the output of a persistent session, which waits for the store.
+Replays and messages from that queue are paced by the window, so they do not count towards the slow-consumer limit.
 """
 
 from __future__ import annotations
@@ -93,7 +92,7 @@ class OutboundPublishes:
             waiting = (encoded, PUBLISH | qos << 1 | retain, numbers)
             number, again = session_state.window.number(waiting, len(message.body), flags & PACED != 0)
             if number:
-                self._numbered(number, again, waiting, PACED if self.counts else flags & PACED)
+                self._numbered(number, again, waiting, flags & PACED)
             elif session_state.window.full:
                 self.line.disconnect(kinds.SLOW_CONSUMER, BACKLOG_FULL)
         elif not self.counts or session_state.window.unnumbered():

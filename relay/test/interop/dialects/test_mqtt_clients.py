@@ -76,6 +76,16 @@ class MqttClients(SynchronousTestCase):
         self.program(sys.executable, "-m", "relay.test.interop.peers.mqtt_mosquitto", str(node().stream))
 
 
+class Backlog(SynchronousTestCase):
+    """A client for which a lot is waiting."""
+
+    def test_everything_arrives_once(self) -> None:
+        """A short run of ``python -m relay.test.campaigns.mqtt_backlog``, with more than ``mqtt.waiting_max``."""
+        command = [sys.executable, "-m", "relay.test.campaigns.mqtt_backlog", "--retained", "12000"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+
+
 class Killed(SynchronousTestCase):
     """A node that ends at any moment."""
 

@@ -66,6 +66,13 @@ class MqttPacingTests(SynchronousTestCase):
         narrow(client.transport)
         self.assertEqual(self.read(client, 104), topics)
 
+    def test_messages_that_waited_for_the_store(self):
+        client = self.node.connected(clean=False)
+        client.subscribe("cam/#", options=1)
+        narrow(client.transport)
+        topics = self.publish(30, 100_000)
+        self.assertEqual(self.read(client, 30), topics)
+
     def test_many_small_retained_messages(self):
         topics = self.publish(5000, 4, kinds.RETAINED)
         client = self.node.connected()
