@@ -320,7 +320,8 @@ class Recovery:
         if self._seq:
             result = Subscribed(recovered, position, page.epoch or self._histories.beginning(self._plan, page))
             listed = self._subscription.options.presence  # a presence list can be large, and was paced
-            self._session.send(write(kinds.REPLY, self._answer() | msgspec.to_builtins(result), self._seq), ahead=listed)
+            reply = write(kinds.REPLY, self._answer() | msgspec.to_builtins(result), self._seq)
+            self._session.send(reply, ahead=listed)
         retained = page.retained
         if self._subscription.options.retained and retained is not None and retained.offset <= position:
             event = event_of(retained, page.epoch, int(self._hub.wall() * 1000))
@@ -397,9 +398,11 @@ class Recovery:
         policy = self._plan.rule.slow
         subscription.recovery = None
         # The page may include publications that the store has not yet delivered live. Those must not be sent twice.
-        if self._plan.tracked:
+        # A renewed subscription that intercepted nothing has replayed nothing, and still needs them.
+        replayed = not self._renewed or self._offered > 0
+        if replayed and self._plan.tracked:
             continue_from(session, subscription, reached)
-        elif self._plan.shared or (self._plan.durable and self._histories.batches):
+        elif replayed and (self._plan.shared or (self._plan.durable and self._histories.batches)):
             subscription.epoch, subscription.behind = reached
         self._reset_live_buffer(None)
         reconsider(session, subscription)

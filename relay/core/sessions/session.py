@@ -112,10 +112,10 @@ class Session:
 
     __slots__ = (
         "__weakref__", "_end", "acked", "asked_bytes", "asleep", "awaited", "calls", "device", "ended", "expiry",
-        "filters", "grants", "handed", "hub", "id", "identity", "memory", "moving", "next_seq", "paced", "peer", "pending",
-        "placed", "realm", "received", "received_bytes", "registered_patterns", "registrations", "secret_hash",
-        "sender", "sent", "started_at", "stored", "subscribed_bytes", "subscribed_patterns", "subscriptions", "thinned",
-        "unacked", "unacked_bytes", "waiting_bytes", "window",
+        "filters", "grants", "handed", "hub", "id", "identity", "memory", "moving", "next_seq", "paced", "peer",
+        "pending", "placed", "realm", "received", "received_bytes", "registered_patterns", "registrations",
+        "secret_hash", "sender", "sent", "started_at", "stored", "subscribed_bytes", "subscribed_patterns",
+        "subscriptions", "thinned", "unacked", "unacked_bytes", "waiting_bytes", "window",
     )  # fmt: skip
 
     def __init__(
