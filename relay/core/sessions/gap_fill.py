@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.authorization import pattern_reaches
+from relay.core.channels.continuity import continue_from
 from relay.core.channels.event_filters import is_from
 from relay.core.channels.histories import event_of
 from relay.core.sessions.positions import is_durable, receives
@@ -174,6 +175,7 @@ class GapFill:
         while gap.live:
             event = self._pop(gap)
             if event.get(kinds.EPOCH) != gap.epoch or event.get(kinds.OFFSET) > (gap.offset or 0):
+                gap.epoch, gap.offset = event.get(kinds.EPOCH), event.get(kinds.OFFSET)
                 self._add(event)
         self._close(gap)
 
@@ -181,6 +183,9 @@ class GapFill:
         while gap.live:
             self._pop(gap)
         del self._gaps[gap.channel]
+        subscription = self._session.subscriptions.get(gap.channel)
+        if subscription is not None and subscription.recovery is None and gap.offset:
+            continue_from(self._session, subscription, (gap.epoch, gap.offset))
         self._next()
         if not self._gaps:
             self._session.moving = None

@@ -9,7 +9,7 @@ change to the session, so a position is never out of date.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
@@ -72,11 +72,8 @@ class ChannelPositions:
 
     def received(self, event: Message) -> None:
         """Advance a position if ``event`` is a durable publication that was delivered in the channel's order."""
-        fields = event.fields
-        if fields is None or kinds.OFFSET not in fields or event.kind != kinds.EVENT:
-            return
-        if not event.flags & kinds.RETAINED and kinds.GROUP not in fields and is_durable(self._session, event.name):
-            self._advance(event.name, fields.get(kinds.EPOCH, ""), fields[kinds.OFFSET])
+        if _is_in_order(event) and is_durable(self._session, event.name):
+            self._advance(event.name, event.get(kinds.EPOCH, ""), event.get(kinds.OFFSET))
 
     def subscribed(self, channel: str, epoch: str, offset: int) -> None:
         """Record the position at which a subscription to ``channel`` begins, unless the channel already has one."""
@@ -138,6 +135,19 @@ class ChannelPositions:
         self._encoded.pop(part, None)
 
 
+def covered_by(parts: Mapping[str, bytes]) -> Callable[[Message], bool]:
+    """Return a test for whether the session with these stored ``parts`` has already received a message."""
+    buckets = {part: _decode_bucket(value) for part, value in parts.items() if part.startswith(f"{PART}.")}
+
+    def covered(message: Message) -> bool:
+        if not buckets or not _is_in_order(message):
+            return False
+        at = buckets.get(_part_of(message.name), {}).get(message.name)
+        return at is not None and at.epoch == message.get(kinds.EPOCH) and message.get(kinds.OFFSET) <= at.offset
+
+    return covered
+
+
 def is_durable(session: Session, channel: str) -> bool:
     """Return whether ``channel`` has a durable history."""
     history = None if channel.startswith("$") else session.hub.rule(channel).history
@@ -149,6 +159,15 @@ def receives(session: Session, name: str) -> bool:
     return name in session.subscriptions or (
         session.subscribed_patterns > 0 and any(session in each.members for each in session.realm.patterns.match(name))
     )
+
+
+def _is_in_order(message: Message) -> bool:
+    """Return whether ``message`` is an event from a history, other than a retained one or a shared subscription's."""
+    fields = message.fields
+    return (
+        fields is not None and kinds.OFFSET in fields and message.kind == kinds.EVENT
+        and not message.flags & kinds.RETAINED and kinds.GROUP not in fields
+    )  # fmt: skip
 
 
 def _part_of(channel: str) -> str:

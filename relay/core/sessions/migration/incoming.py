@@ -32,6 +32,7 @@ from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.outgoing import LOOK_S
 from relay.core.sessions.migration.pending_calls import LINGER_S, PreviousNode
 from relay.core.sessions.migration.tables import leaves, never_came, waits, wakes
+from relay.core.sessions.positions import covered_by
 from relay.core.sessions.session import Session, kept_bytes
 from relay.dialects.registry import ROWS
 from relay.wire import kinds
@@ -269,7 +270,8 @@ class IncomingMigration:
             return
         known = set(filter(None, map(_deduplication_key, self._transferred)))
         continued = positions.Continuation(leaving.positions, own)
-        wanted = [_deduplication_key(each) not in known and continued.includes(each) for each in own]
+        covered = covered_by(leaving.memory or {})
+        wanted = [_deduplication_key(m) not in known and continued.includes(m) and not covered(m) for m in own]
         places = list(accumulate(wanted))
         own = deque(compress(own, wanted))
         for pending in session.pending.values():

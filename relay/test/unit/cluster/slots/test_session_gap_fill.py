@@ -5,7 +5,7 @@ from __future__ import annotations
 from relay.core.sessions import positions
 from relay.core.sessions.persistence import PersistentSession
 from relay.dialects.mqtt import session_state
-from relay.test.support.fixtures.mqtt import Published, ack, publish, subscribe, unsubscribe
+from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, publish, subscribe, unsubscribe
 from relay.test.unit.cluster.slots.test_slot_sessions import Case
 
 
@@ -134,6 +134,23 @@ class GapFillTests(Case):
         self.send(b"2")
         self.reconnect(1)
         self.assertEqual(self.delivered, [b"1", b"2"])
+
+    def test_migration_to_a_node_that_learns_late_of_what_the_client_has(self):
+        """After a leader's death, a node may apply a publication only once the session has begun to move there."""
+        self.listen("disk/#")
+        late, deliver = [], self.all.slots.nodes[3].on_told
+        self.all.slots.nodes[3].on_told = [lambda *publication: late.append(publication)]
+        self.send(b"1")
+        self.receive(self.said(self.ann))
+        self.ann.lose()
+        core = self.all.cores[3]
+        self.ann = MqttNode(core=core).client("ann", clean=False)
+        self.all.until(lambda: any(each.subscriptions for each in core.hub.sessions.values()))
+        self.all.slots.nodes[3].on_told = deliver
+        core.histories.told(*late.pop())
+        _, *packets = self.all.until(self.ann.heard)
+        self.receive(packets + self.said(self.ann))
+        self.assertEqual(self.delivered, [b"1"])
 
     def test_repeated_subscribe_does_not_interrupt_the_flow(self):
         self.listen("disk/a")
