@@ -63,6 +63,7 @@ class WholeCluster:
         """Store a node's durable histories in the slots, and make its migrations wait until it has caught up."""
         core, member = self.cores[node], self.slots.nodes[node]
         core.durable = member.history
+        core.set_clock(self.slots.now_ms() / 1000 - core.hub.wall())  # or the slots would trim publications as old
         member.on_told.append(core.histories.told)
         member.slots.on_skipped.append(core.histories.skipped)
 
