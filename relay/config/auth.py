@@ -100,7 +100,9 @@ class StaticUser(Section, frozen=True, kw_only=True):
     """A user who logs in with a password. `relay config password` creates the hash."""
 
     name: Annotated[Name, Meta(description="user name")]
-    password_scrypt: Annotated[Secret, Meta(description="hash of the password: `scrypt$N$r$p$salt$hash`")]
+    password_scrypt: Annotated[
+        Secret, Meta(description="hash of the password: `scrypt$N$r$p$salt$hash`, or Mosquitto's `$6$…` or `$7$…`")
+    ]
     realm: Annotated[Name, Meta(description="the user's realm")] = "default"
     permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = EVERYTHING
     subscriptions: Annotated[

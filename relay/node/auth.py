@@ -15,6 +15,7 @@ from twisted.python.threadpool import ThreadPool
 from relay.config import Config
 from relay.core.auth.chain import AuthenticatorChain, credential_settings, external_credential_setting
 from relay.core.auth.dynamic import ProcedureCaller, install_authorizer
+from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
 from relay.interfaces import IPeer
@@ -39,6 +40,7 @@ class AuthService(NodeService):
         config = node.config
         self._node = node
         self._threads = ThreadPool(0, max(1, config.auth.scrypt_threads_max), "relay-scrypt")
+        self._passwords = PasswordCheckPool(node.reactor, self._threads, config.auth.scrypt_threads_max)
         self.revocations = Revocations(
             Path(config.data), time.time, partial(deferToThreadPool, node.reactor, self._threads), node.owns_data
         )
@@ -109,7 +111,7 @@ class AuthService(NodeService):
         return AuthenticatorChain(
             config.auth, self._node.reactor, core.http_client() if asks else None, self._threads, plugins,
             core.hub.clock_watch.look, self.revocations.check, not external_credential_setting(config),
-            ProcedureCaller(core.hub, core.router), config.listeners,
+            ProcedureCaller(core.hub, core.router), config.listeners, self._passwords,
         )  # fmt: skip
 
 

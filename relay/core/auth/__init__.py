@@ -3,6 +3,7 @@
     chain                   tries plugins and authenticators in order; the entry point
     anonymous               clients without credentials
     static, passwords       configured users with scrypt password hashes
+    password_pool           schedules password checks and remembers their results
     public_key              users identified by their secure-channel key
     jwt, jwt_keys, hs256    JSON Web Tokens and their verification keys
     callout                 an HTTP webhook that authenticates clients

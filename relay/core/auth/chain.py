@@ -36,9 +36,10 @@ from relay.core.auth.dynamic import NAME as PROCEDURE
 from relay.core.auth.dynamic import ProcedureAuthenticator, ProcedureCaller
 from relay.core.auth.grant import Declined
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
+from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.public_key import KeyAuthenticator
 from relay.core.auth.sources import CredentialSources
-from relay.core.auth.static import PasswordCheckPool, StaticAuthenticator
+from relay.core.auth.static import StaticAuthenticator
 from relay.core.auth.wamp import WampAuthenticator
 from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticated
@@ -117,6 +118,7 @@ class AuthenticatorChain:
         alone: False if authentication is also configured outside ``config``.
         caller: Calls dynamic authenticator procedures.
         listeners: The node's listeners, which may have their own settings for anonymous clients.
+        passwords: A pool that outlives this chain, so that a reload does not forget the verified passwords.
 
     Raises:
         ConfigError: If the configuration is invalid.
@@ -134,6 +136,7 @@ class AuthenticatorChain:
         alone: bool = True,
         caller: ProcedureCaller | None = None,
         listeners: Sequence[Listener] = (),
+        passwords: PasswordCheckPool | None = None,
     ) -> None:
         self._pending_max = config.pending_max
         self._check = check
@@ -150,7 +153,8 @@ class AuthenticatorChain:
             from relay.core.auth.janus import JanusAuthenticator
 
             self._chain.append(JanusAuthenticator(config.janus, unix_time))
-        known = _authenticators(config, reactor, agent, threads, unix_time)
+        passwords = passwords or PasswordCheckPool(reactor, threads, config.scrypt_threads_max)
+        known = _authenticators(config, reactor, agent, passwords, unix_time)
         node_wide = asks_anonymous(config, alone)
         anonymous = AnonymousAuthenticator(
             structs.replace(config.anonymous, enabled=node_wide), config.allow_anonymous,
@@ -309,13 +313,13 @@ class AuthenticatorChain:
 
 
 def _authenticators(
-    config: Auth, reactor: Reactor, agent: IAgent | None, threads: ThreadPool, unix_time: Callable[[], float],
+    config: Auth, reactor: Reactor, agent: IAgent | None, passwords: PasswordCheckPool, unix_time: Callable[[], float],
 ) -> dict[str, list[IAuthenticator]]:
     """Build the authenticators for the configured credentials.
 
     The result is keyed by kind of authenticator. JWT and HTTP authenticators can also be looked up by their name.
     """
-    static = StaticAuthenticator(config.static, PasswordCheckPool(reactor, threads, config.scrypt_threads_max))
+    static = StaticAuthenticator(config.static, passwords)
     known: dict[str, list[IAuthenticator]] = {kind: [] for kind in KINDS}
     keyed = KeyAuthenticator(config.keys)
     if config.keys:

@@ -7,6 +7,12 @@ A hash is stored as one line of text:
 The line includes the cost parameters, so the default cost can be raised without invalidating old hashes. Verification
 needs 128·N·r bytes of memory and hashes about 2·N·r·p·128 bytes. Both are limited, because a configuration may contain
 hashes pasted from elsewhere.
+
+The hashes in Mosquitto's password files can be verified too, so that imported users keep their passwords. relay never
+creates them, because they are much cheaper to attack:
+
+    $6$salt$hash                  SHA-512 of the password followed by the salt
+    $7$iterations$salt$hash       PBKDF2 with HMAC-SHA-512
 """
 
 from __future__ import annotations
@@ -30,10 +36,12 @@ SALT_BYTES_MIN: Final = 8
 MEMORY_BYTES_MAX: Final = 256 * 1024 * 1024
 WORK_MAX: Final = 2**24  # N·r·p
 PASSWORD_BYTES_MAX: Final = 1024
+ITERATIONS_MAX: Final = 5_000_000
 
 _LINE: Final = re.compile(
     r"scrypt\$([1-9][0-9]{0,8})\$([1-9][0-9]{0,4})\$([1-9][0-9]{0,4})\$([A-Za-z0-9+/=]{1,128})\$([A-Za-z0-9+/=]{1,128})"
 )
+_MOSQUITTO_LINE: Final = re.compile(r"\$(?:6|7\$([1-9][0-9]{0,8}))\$([A-Za-z0-9+/=]{1,128})\$([A-Za-z0-9+/]{86}==)")
 
 
 @attrs.frozen
@@ -56,9 +64,42 @@ class PasswordHash:
         found = _scrypt(password, self.salt, self.n, self.r, self.p, len(self.digest))
         return hmac.compare_digest(found, self.digest)
 
-    def decoy(self) -> PasswordHash:
-        """Return a hash of equal cost that matches no password, for checking unknown users in constant time."""
-        return attrs.evolve(self, digest=bytes(len(self.digest)))
+    def decoy(self, user: str = "") -> PasswordHash:
+        """Return a hash of equal cost that matches no password, for checking the unknown ``user`` in constant time."""
+        return attrs.evolve(self, digest=_decoy_digest(user, len(self.digest)))
+
+
+@attrs.frozen
+class MosquittoHash:
+    """A hash from a Mosquitto password file. ``iterations`` is 0 for the plain SHA-512 format."""
+
+    iterations: int
+    salt: bytes = attrs.field(repr=False)
+    digest: bytes = attrs.field(repr=False)
+
+    def line(self) -> str:
+        """Format the hash as Mosquitto does."""
+        salt, digest = base64.b64encode(self.salt).decode(), base64.b64encode(self.digest).decode()
+        return f"$7${self.iterations}${salt}${digest}" if self.iterations else f"$6${salt}${digest}"
+
+    def verify(self, password: str) -> bool:
+        """Check ``password``. This can be slow, so never call it in the reactor thread."""
+        data = password.encode("utf-8", "surrogatepass")
+        if self.iterations:
+            return hmac.compare_digest(hashlib.pbkdf2_hmac("sha512", data, self.salt, self.iterations), self.digest)
+        return hmac.compare_digest(hashlib.sha512(data + self.salt).digest(), self.digest)
+
+    def decoy(self, user: str = "") -> MosquittoHash:
+        """Return a hash of equal cost that matches no password, for checking the unknown ``user`` in constant time."""
+        return attrs.evolve(self, digest=_decoy_digest(user, len(self.digest)))
+
+
+StoredHash = PasswordHash | MosquittoHash
+
+
+def _decoy_digest(user: str, size: int) -> bytes:
+    # If unknown users shared a decoy, their checks would be merged, and the timing would show that they are unknown.
+    return hashlib.shake_256(user.encode("utf-8", "surrogatepass")).digest(size)
 
 
 def hash_password(
@@ -73,20 +114,29 @@ def hash_password(
     return PasswordHash(n, r, p, salt, _scrypt(password, salt, n, r, p, HASH_BYTES))
 
 
-def parse(line: str) -> PasswordHash:
+def parse(line: str) -> StoredHash:
     """Parse a hash. Raises ``ValueError`` if it is invalid; the message never includes the hash itself."""
+    if match := _MOSQUITTO_LINE.fullmatch(line.strip()):
+        iterations = int(match[1] or 0)
+        if iterations > ITERATIONS_MAX:
+            raise ValueError(f"the hash has more than {ITERATIONS_MAX} iterations")
+        return MosquittoHash(iterations, *_salt_and_digest(match[2], match[3]))
     match = _LINE.fullmatch(line.strip())
     if match is None:
-        raise ValueError("expected scrypt$N$r$p$salt$hash with salt and hash in base64")
+        raise ValueError("expected scrypt$N$r$p$salt$hash with salt and hash in base64, or Mosquitto's $6$ or $7$ hash")
     n, r, p = (int(each) for each in match.groups()[:3])
     _check_cost(n, r, p)
+    return PasswordHash(n, r, p, *_salt_and_digest(match[4], match[5]))
+
+
+def _salt_and_digest(*encoded: str) -> tuple[bytes, bytes]:
     try:
-        salt, digest = (base64.b64decode(each, validate=True) for each in match.groups()[3:])
+        salt, digest = (base64.b64decode(each, validate=True) for each in encoded)
     except binascii.Error:
         raise ValueError("salt or hash is not base64") from None
     if len(salt) < SALT_BYTES_MIN or len(digest) < SALT_BYTES:
         raise ValueError("salt or hash is too short")
-    return PasswordHash(n, r, p, salt, digest)
+    return salt, digest
 
 
 def _check_cost(n: int, r: int, p: int) -> None:

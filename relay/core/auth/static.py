@@ -1,25 +1,21 @@
 """Password authentication for the users listed in ``auth.static``.
 
 An unknown user's password is checked against a decoy hash of the same cost, so that response times do not reveal which
-users exist. Hashing runs in a limited number of threads, which client addresses share fairly.
+users exist. ``password_pool`` schedules the hashing and remembers its results.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from ipaddress import IPv6Address
-from typing import Final, TypeVar
+from collections.abc import Awaitable
+from typing import Final
 
 import attrs
-from twisted.internet.defer import Deferred, DeferredSemaphore
-from twisted.internet.interfaces import IReactorFromThreads
-from twisted.internet.threads import deferToThreadPool
-from twisted.python.threadpool import ThreadPool
 from zope.interface import implementer
 
 from relay.config.auth import StaticUser
 from relay.core.auth.grant import Declined, Grant, check_configured, check_permit, check_user, identity_of, secret_text
-from relay.core.auth.passwords import PASSWORD_BYTES_MAX, PasswordHash, parse
+from relay.core.auth.password_pool import PasswordCheckPool
+from relay.core.auth.passwords import PASSWORD_BYTES_MAX, StoredHash, parse
 from relay.core.identity import Identity
 from relay.errors import BadName, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
@@ -28,82 +24,36 @@ from relay.wire.handshake import Hello
 NAME: Final = "static"
 WRONG: Final = "wrong user or password"
 
-T = TypeVar("T")
-Check = Callable[[PasswordHash, str, str], Awaitable[bool]]
-"""A function that verifies a password. It receives the stored hash, the password and the client's address."""
-
-
-class PasswordCheckPool:
-    """Runs password checks in threads, at most ``count_max`` at a time.
-
-    Each client address has its own queue, from which at most ``count_max`` checks enter the shared queue. A flood from
-    one address therefore delays the others by one round of checks at most. A check that is cancelled while it is queued
-    never runs.
-    """
-
-    def __init__(self, reactor: IReactorFromThreads, threads: ThreadPool, count_max: int) -> None:
-        self._reactor = reactor
-        self._threads = threads
-        self._running = DeferredSemaphore(count_max)
-        self._by_network: dict[str, DeferredSemaphore] = {}
-
-    def __call__(self, stored: PasswordHash, password: str, address: str) -> Deferred[bool]:
-        """Check ``password`` against the stored hash."""
-        network = _network_of(address)
-        queue = self._by_network.setdefault(network, DeferredSemaphore(self._running.limit))
-
-        def finished(result: T) -> T:
-            if queue.tokens == queue.limit and self._by_network.get(network) is queue:
-                del self._by_network[network]
-            return result
-
-        return queue.run(self._run, stored, password).addBoth(finished)
-
-    def _run(self, stored: PasswordHash, password: str) -> Deferred[bool]:
-        return self._running.run(deferToThreadPool, self._reactor, self._threads, stored.verify, password)
-
-
-def _network_of(address: str) -> str:
-    """Return the key of the queue for ``address``.
-
-    IPv6 addresses are grouped by /64 network, because one client can usually use any address in its network.
-    """
-    try:
-        parsed = IPv6Address(address)
-    except ValueError:
-        return address
-    return str(parsed.ipv4_mapped or parsed.packed[:8].hex())
-
 
 @attrs.frozen
 class _Known:
     identity: Identity
-    password: PasswordHash
+    password: StoredHash
 
 
 @implementer(IAuthenticator)
 class StaticAuthenticator:
-    """Authenticates configured users by password. ``check`` verifies a password without blocking."""
+    """Authenticates configured users by password."""
 
     name = NAME
 
-    def __init__(self, users: tuple[StaticUser, ...], check: Check) -> None:
-        self._check = check
+    def __init__(self, users: tuple[StaticUser, ...], pool: PasswordCheckPool) -> None:
+        self._pool = pool
         self._users: dict[str, dict[str, _Known]] = {}
         for user in users:
             of_name = self._users.setdefault(user.name, {})
             if user.realm in of_name:
                 raise ConfigError(f"auth.static: user {user.name!r} is given twice in realm {user.realm!r}")
             of_name[user.realm] = _known(user)
-        # Users' hashes may differ in cost, so a given unknown name always gets the same decoy.
-        self._decoys = [each.password.decoy() for of_name in self._users.values() for each in of_name.values()]
+        # Users' hashes may differ in cost, so a given unknown name always gets a decoy made from the same one.
+        self._hashes = [each.password for of_name in self._users.values() for each in of_name.values()]
 
     @property
     def names(self) -> frozenset[str]:
         """The configured user names, across all realms."""
         return frozenset(self._users)
 
-    def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity] | None:
+    def authenticate(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity] | None:
         """Verify the hello's user and password. A configured user who presents no credentials is rejected."""
         if not hello.user or not self._users or (hello.token and not hello.password):
             return None
@@ -113,12 +63,14 @@ class StaticAuthenticator:
             return None
         if len(hello.password.encode("utf-8", "surrogatepass")) > PASSWORD_BYTES_MAX:
             raise Unauthenticated(WRONG)
-        return self._verify(hello, peer.address)
-
-    async def _verify(self, hello: Hello, address: str) -> Identity:
         known = self._find(hello)
-        stored = self._decoys[hash(hello.user) % len(self._decoys)] if known is None else known.password
-        right = await self._check(stored, hello.password, address)
+        if known is not None and self._pool.is_verified(known.password, hello.password, peer.address):
+            return known.identity
+        return self._verify(hello, known, peer.address)
+
+    async def _verify(self, hello: Hello, known: _Known | None, address: str) -> Identity:
+        stored = known.password if known else self._hashes[hash(hello.user) % len(self._hashes)].decoy(hello.user)
+        right = await self._pool(stored, hello.password, address)
         if known is None:
             raise Declined(WRONG)  # another authenticator may know the user
         if not right:

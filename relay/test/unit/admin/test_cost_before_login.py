@@ -14,7 +14,7 @@ from relay.admin.auth import WRONG_KEY_S
 from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.config.api import Api
 from relay.config.auth import Permit
-from relay.core.auth import static
+from relay.core.auth import password_pool
 from relay.core.auth.passwords import PasswordHash
 from relay.core.permissions import permissions_for
 from relay.dialects.centrifuge import channels
@@ -129,8 +129,8 @@ class KeyBeforeBodyTests(ApiCase):
 class PasswordFairnessTests(SynchronousTestCase):
     def setUp(self):
         self.running = []
-        self.patch(static, "deferToThreadPool", self.start)
-        self.pool = static.PasswordCheckPool(None, None, 2)
+        self.patch(password_pool, "deferToThreadPool", self.start)
+        self.pool = password_pool.PasswordCheckPool(None, None, 2)
 
     def start(self, reactor, threads, verify, password):
         self.running.append((password, Deferred()))
@@ -147,8 +147,9 @@ class PasswordFairnessTests(SynchronousTestCase):
     def test_flood_delays_another_address_by_one_round(self):
         for address in (lambda number: "192.0.2.1", lambda number: f"2001:db8::{number}"):
             self.running.clear()
+            self.pool = password_pool.PasswordCheckPool(None, None, 2)
             for number in range(600):
-                self.check("wrong", address(number))
+                self.check(f"wrong{number}", address(number))
             self.check("right", "192.0.2.2")
             order = self.finish_all()
             self.assertEqual((order.index("right"), len(order), self.pool._by_network), (2, 601, {}))

@@ -193,8 +193,8 @@ class StaticTests(AuthTestCase):
         works: list[PasswordHash] = []
         self.patch(PasswordHash, "verify", counting(works, PasswordHash.verify))
         for number in range(40):
-            for _ in range(2):
-                self.failureResultOf(self.ask(Hello(user=f"nobody{number}", password="secret")), Unauthenticated)
+            for password in ("secret", "other"):
+                self.failureResultOf(self.ask(Hello(user=f"nobody{number}", password=password)), Unauthenticated)
             self.assertEqual(works[-1], works[-2])
         self.assertEqual({each.n for each in works}, {16, 32})
 
@@ -234,15 +234,16 @@ class StaticTests(AuthTestCase):
         """At most ``scrypt_threads_max`` passwords are hashed at once; who leaves the line is not hashed at all."""
         authentication = self.authentication(Auth(static=self.users, scrypt_threads_max=2))
         waiting = []
-        for _ in range(5):
-            found: Any = authentication.identify(Hello(user="ann", password="secret"), self.peer)
+        for password in ("secret", "b", "c", "d", "e"):
+            found: Any = authentication.identify(Hello(user="ann", password=password), self.peer)
             waiting.append(Deferred.fromCoroutine(found))
         self.assertEqual((len(self.reactor.jobs), authentication.pending), (2, 5))
         waiting[4].cancel()
         self.failureResultOf(waiting[4], CancelledError)
         self.assertEqual(self.reactor.run_threads(), 4)
-        for each in waiting[:4]:
-            self.assertEqual(self.successResultOf(each).user, "ann")
+        self.assertEqual(self.successResultOf(waiting[0]).user, "ann")
+        for each in waiting[1:4]:
+            self.failureResultOf(each, Unauthenticated)
         self.assertEqual(authentication.pending, 0)
 
     def test_bad_configuration(self):

@@ -1,0 +1,165 @@
+"""Schedules slow password checks, and remembers their results so that a reconnecting fleet is admitted at once.
+
+After a cold start, more clients may be waiting than can be checked within the handshake timeout. They time out and
+retry, and three rules ensure that each distinct password is still hashed only once:
+
+- Identical checks are merged.
+- A check that has started runs to its end even if its client has left, and the retry finds the result.
+- A check that was abandoned in the queue does not run, but the retry gets its old position back.
+
+Passwords are remembered only in memory, as HMACs under a random key.
+"""
+
+from __future__ import annotations
+
+import hmac
+import itertools
+import os
+from collections import OrderedDict
+from ipaddress import IPv6Address
+from typing import Final, TypeVar
+
+import attrs
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.interfaces import IReactorFromThreads
+from twisted.internet.threads import deferToThreadPool
+from twisted.python.failure import Failure
+from twisted.python.threadpool import ThreadPool
+
+from relay.core.auth.passwords import StoredHash
+
+VERIFIED_MAX: Final = 250_000
+"""The number of correct passwords to remember. Wrong ones are counted separately, so they cannot evict these."""
+ATTEMPTS_MAX: Final = 50_000
+"""The size of each table that a client without a valid password can add to."""
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+@attrs.define(eq=False)
+class _Check:
+    """A queued or running check. Within a network, the lowest ``position`` runs first."""
+
+    stored: StoredHash
+    password: str = attrs.field(repr=False)
+    fingerprint: bytes = attrs.field(repr=False)
+    network: str
+    position: int
+    waiters: list[Deferred[bool]] = attrs.Factory(list)
+
+
+class PasswordCheckPool:
+    """Runs password checks in threads, at most ``count_max`` at a time.
+
+    Client addresses take turns, so a flood from one address delays the others by one round of checks at most. The
+    number of queued checks is bounded by ``auth.pending_max``, which the caller enforces.
+    """
+
+    def __init__(self, reactor: IReactorFromThreads, threads: ThreadPool, count_max: int) -> None:
+        self._reactor = reactor
+        self._threads = threads
+        self._idle_threads = count_max
+        self._key = os.urandom(32)
+        self._next_position = itertools.count()
+        self._checks: dict[bytes, _Check] = {}
+        self._by_network: OrderedDict[str, set[_Check]] = OrderedDict()
+        self._verified: OrderedDict[StoredHash, bytes] = OrderedDict()
+        self._wrong: OrderedDict[bytes, None] = OrderedDict()
+        self._positions: OrderedDict[bytes, int] = OrderedDict()
+        self._guessing: OrderedDict[tuple[str, StoredHash], None] = OrderedDict()
+
+    def is_verified(self, stored: StoredHash, password: str, address: str) -> bool:
+        """Return True if ``password`` is known to be correct. False means that it has to be checked.
+
+        A client could test guesses at no cost by watching for an immediate reply. After one miss, an address therefore
+        has to pass a full check for that user before it is answered from memory again.
+        """
+        known, source = self._verified.get(stored), (_network_of(address), stored)
+        if known is None or source in self._guessing:
+            return False
+        fingerprint = self._fingerprint(stored, password)
+        if hmac.compare_digest(known, fingerprint):
+            return True
+        if fingerprint not in self._wrong:  # repeating an outdated password is not a new guess
+            _remember(self._guessing, source, None, ATTEMPTS_MAX)
+        return False
+
+    def __call__(self, stored: StoredHash, password: str, address: str) -> Deferred[bool]:
+        """Check ``password`` against the stored hash. The result can be cancelled."""
+        fingerprint = self._fingerprint(stored, password)
+        if fingerprint in self._wrong:
+            return succeed(False)
+        check = self._checks.get(fingerprint)
+        if check is None:
+            position = self._positions.pop(fingerprint, next(self._next_position))
+            check = self._checks[fingerprint] = _Check(stored, password, fingerprint, _network_of(address), position)
+            self._by_network.setdefault(check.network, set()).add(check)
+        waiter: Deferred[bool] = Deferred(lambda cancelled: self._abandon(check, cancelled))
+        check.waiters.append(waiter)
+        self._start_checks()
+        return waiter
+
+    def _fingerprint(self, stored: StoredHash, password: str) -> bytes:
+        return hmac.digest(self._key, f"{stored.line()}\n{password}".encode("utf-8", "surrogatepass"), "sha256")
+
+    def _abandon(self, check: _Check, waiter: Deferred[bool]) -> None:
+        check.waiters.remove(waiter)
+        if not check.waiters and check in self._by_network.get(check.network, ()):
+            self._dequeue(check)
+            del self._checks[check.fingerprint]
+            _remember(self._positions, check.fingerprint, check.position, ATTEMPTS_MAX)
+
+    def _dequeue(self, check: _Check) -> None:
+        self._by_network[check.network].remove(check)
+        if not self._by_network[check.network]:
+            del self._by_network[check.network]
+
+    def _start_checks(self) -> None:
+        while self._idle_threads and self._by_network:
+            check = min(next(iter(self._by_network.values())), key=lambda each: each.position)
+            self._dequeue(check)
+            self._end_turn(check.network)
+            self._idle_threads -= 1
+            hashed = deferToThreadPool(self._reactor, self._threads, check.stored.verify, check.password)
+            hashed.addBoth(self._finish, check)
+
+    def _end_turn(self, network: str) -> None:
+        if network in self._by_network:
+            self._by_network.move_to_end(network)
+
+    def _finish(self, result: bool | Failure, check: _Check) -> None:
+        self._idle_threads += 1
+        del self._checks[check.fingerprint]
+        if result is True:
+            _remember(self._verified, check.stored, check.fingerprint, VERIFIED_MAX)
+            self._guessing.pop((check.network, check.stored), None)
+        elif result is False:
+            _remember(self._wrong, check.fingerprint, None, ATTEMPTS_MAX)
+        self._end_turn(check.network)
+        self._start_checks()
+        while check.waiters:  # one waiter's callback may cancel another waiter
+            waiter = check.waiters.pop(0)
+            if isinstance(result, Failure):
+                waiter.errback(result)
+            else:
+                waiter.callback(result)
+
+
+def _remember(table: OrderedDict[K, V], key: K, value: V, size_max: int) -> None:
+    """Add an entry, and evict the oldest one if the table is full."""
+    table[key] = value
+    if len(table) > size_max:
+        table.popitem(last=False)
+
+
+def _network_of(address: str) -> str:
+    """Return the key of the queue for ``address``.
+
+    IPv6 addresses are grouped by /64 network, because one client can usually use any address in its network.
+    """
+    try:
+        parsed = IPv6Address(address)
+    except ValueError:
+        return address
+    return str(parsed.ipv4_mapped or parsed.packed[:8].hex())
