@@ -291,7 +291,13 @@ class LocalNode:
 
 
 def _in_use(session: Session) -> bool:
-    """Return whether a session's client is connected, or is resuming it on another node."""
+    """Return whether a session's client is connected, or is resuming it on another node.
+
+    An adopted session counts too. Its client may still be connected to the outdated copy on an isolated node, and that
+    copy must not replace it.
+    """
+    if session.stored is not None and session.stored.adopted:
+        return True
     return session.moving is not None if session.peer is None else not session.peer.hung_up()
 
 

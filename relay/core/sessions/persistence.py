@@ -138,11 +138,12 @@ class PersistentSession:
         away_s: How long the session waits for its client.
         positions: Its positions in durable channels. They are needed, and tracked, only in a cluster.
         adoptable: Whether the cluster may have a copy of it, which another node can adopt.
+        adopted: Whether this node took it over from a node that was unreachable.
     """
 
     __slots__ = (
-        "_names", "_owner", "_parts", "adoptable", "away_s", "dialect", "ends_ms", "known", "number", "positions",
-        "session", "written",
+        "_names", "_owner", "_parts", "adoptable", "adopted", "away_s", "dialect", "ends_ms", "known", "number",
+        "positions", "session", "written",
     )  # fmt: skip
 
     def __init__(self, owner: SessionPersistence, session: Session, dialect: str, number: int) -> None:
@@ -158,7 +159,7 @@ class PersistentSession:
         self.session = session
         self.written = session.sent
         self.positions = None if owner.replicated is None else ChannelPositions(session)
-        self.adoptable = False
+        self.adoptable = self.adopted = False
 
     def restored(self, found: StoredSession, away_s: float, ends_ms: int) -> None:
         """Initialize from a stored session. Its client may have been connected when the session was last stored."""
@@ -390,6 +391,11 @@ class SessionPersistence:
         self._changed[stored] = None
         if stored.session.peer is not None:
             self._hold(stored.session)
+
+    def write_then(self, stored: PersistentSession, then: Callable[[], object]) -> None:
+        """Write a session even if it has not changed, and call ``then`` once that has succeeded or failed."""
+        self.changed(stored)
+        self._then.append(then)
 
     def _sent(self, session: Session, message: Message) -> None:
         """Hold back a reply until the changes made in this reactor iteration are stored."""

@@ -194,9 +194,9 @@ class ReplicatedSessions:
             True if ``done`` will be called later, or False if no lookup is needed.
         """
         here = self._here(device)
-        stored = None if here is None else here.stored
-        if goes_on and self._unreachable and stored is not None and stored.adoptable and stored in self._failed:
-            self._hub.clock.callLater(0, done, Unavailable(UNSTORED))
+        if goes_on and here is not None and here.moving is None and here.stored is not None and here.stored.adoptable:
+            # Another node may have adopted it during a partition. Resuming this copy would end that one.
+            self._sessions.stored.write_then(here.stored, partial(self._confirmed, device, done))
             return True
         if (here is not None and here.moving is None) or not (goes_on or self._store.troubled):
             return False
@@ -205,6 +205,14 @@ class ReplicatedSessions:
         else:
             self._hub.clock.callLater(0, self._store.claim, device, lambda found: done(None))
         return True
+
+    def _confirmed(self, device: Device, done: Found) -> None:
+        """Continue a lookup once a write has shown whether this node still holds the device's session."""
+        here = self._here(device)
+        if here is None or here.moving is not None:
+            self._poll(device, done, self._hub.clock.seconds() + FETCH_S)
+        else:
+            done(Unavailable(UNSTORED) if self._unreachable else None)
 
     def _here(self, device: Device) -> Session | None:
         realm = self._hub.realms.get(device[0])
@@ -250,7 +258,7 @@ class ReplicatedSessions:
             self._held[found.number] = session
             review, stored = partial(self._sessions.rights.review, session), session.stored
             if review() and stored is not None and stored.positions is not None:
-                stored.adoptable = True
+                stored.adoptable = stored.adopted = True
                 GapFill(session, stored.positions, self._sessions.stored.histories, review).start()
 
     def _placeholder(self, found: StoredSession) -> Session:

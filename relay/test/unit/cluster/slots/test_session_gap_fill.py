@@ -45,8 +45,8 @@ class GapFillTests(Case):
                     answers.append(ack(0x70, each[1]))
             packets = self.said(self.ann, *answers)
 
-    def reconnect(self, node=3):
-        self.ann = self.connected(node, "ann", clean=False)
+    def reconnect(self, node=3, **more):
+        self.ann = self.connected(node, "ann", clean=False, **more)
         self.assertEqual(self.ann.welcome[1:], (1, 0))
         self.receive(self.ann.got)
 
@@ -84,6 +84,36 @@ class GapFillTests(Case):
         self.receive(self.ann.heard())
         self.reconnect()
         self.assertEqual(self.delivered, payloads)
+
+    def test_outdated_copy_does_not_replace_the_adopted_session(self):
+        """The client stays on the isolated node, which compares devices with the others before it catches up."""
+        self.ann = self.connected(1, "ann", clean=False, user="ann")
+        self.said(self.ann, subscribe(1, "disk/a", options=2))
+        self.all.part(1)
+        self.all.run(2.5)
+        self.send(b"1")
+        self.all.messages.join(1)
+        self.all.run(1)
+        self.all.join(1)
+        self.all.run(4)
+        self.reconnect(1, user="ann")
+        self.assertEqual(self.delivered, [b"1"])
+
+    def test_outdated_copy_is_not_resumed(self):
+        """Resuming it would make the other nodes end the adopted session, as that of a device that has moved."""
+        self.listen("disk/a")
+        self.ann.lose()
+        self.all.run(0.1)
+        self.all.part(1)
+        self.all.run(2.5)
+        self.send(b"1")
+        self.all.messages.join(1)
+        self.all.run(0.5)
+        self.assertEqual(self.connected(1, "ann", clean=False).welcome[2], 3)
+        self.all.join(1)
+        self.all.run(4)
+        self.reconnect(1)
+        self.assertEqual(self.delivered, [b"1"])
 
     def test_wildcard_covers_channels_that_the_session_has_never_seen(self):
         self.send(b"old", topic="disk/b")
