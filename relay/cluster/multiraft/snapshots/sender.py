@@ -190,9 +190,16 @@ class SnapshotSender:
         """Abort stalled transfers."""
         before = self._host.ticks - self._host.options.snapshot_ticks
         for sending in list(self._sending.values()):
-            copying = sending.reading and self._replica.filed is not None  # a large copy takes a while
-            if sending.tick < before and not copying:
+            if sending.reading and self._replica.filed is not None:
+                self._keep_alive(sending)
+            elif sending.tick < before:
                 self._failed(sending, "no progress")
+
+    def _keep_alive(self, sending: _Sending) -> None:
+        """Send an empty chunk while a large file is being copied, so that the receiver does not ask another node."""
+        due = self._host.ticks - sending.tick >= self._host.options.election_ticks
+        if due and sending.chunks is not None and sending.acknowledged == sending.sent:
+            self._send_chunk(sending, b"")
 
 
 def _ignore(_: object, error: BaseException | None) -> None:

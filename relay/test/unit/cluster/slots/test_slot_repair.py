@@ -3,6 +3,7 @@
 import os
 import sqlite3
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from msgspec import structs
@@ -108,6 +109,25 @@ class RepairTests(SynchronousTestCase):
         self.path.unlink()
         self.cluster.restart(self.victim)
         self.assert_rebuilt(self.victim, "damage")
+
+    def test_a_slow_copy_is_made_once(self):
+        cluster, asked = self.cluster, []
+
+        def slow_export(export, *arguments, **options):
+            asked.append(cluster.groups.clock.seconds())
+            return export(*arguments, **options)
+
+        def delayed(background, work, done):
+            delay_s = max(0, asked[0] + 12 - cluster.groups.clock.seconds()) if asked else 0
+            cluster.groups.clock.callLater(delay_s, background, work, done)
+
+        for node in set(cluster.nodes) - {self.victim}:
+            view, stores = cluster.slot(node, "c").view, cluster.groups[node].stores
+            self.patch(view, "export", partial(slow_export, view.export))
+            object.__setattr__(stores, "background", partial(delayed, stores.background))
+        cluster.slot(self.victim, "c").view.reject("is damaged")
+        self.assert_rebuilt(self.victim, "damage")
+        self.assertEqual(len(asked), 1)
 
     def test_a_damaged_leader_sends_no_copy(self):
         cluster = self.cluster
