@@ -15,6 +15,7 @@ import asyncio
 import base64
 import contextlib
 import json
+import os
 import re
 import shutil
 import signal
@@ -27,7 +28,7 @@ import urllib.request
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import jwt
 
@@ -59,6 +60,19 @@ Ledger = dict[str, dict[int, str]]
 """The acknowledged messages of each channel and queue, by offset."""
 
 
+class Load(NamedTuple):
+    """The number of messages before the backup, their size, and each writer's pause between windows."""
+
+    messages: int
+    size: int
+    pause_s: float = 0.0
+
+
+def token(token_id: str) -> str:
+    """Return a login token."""
+    return jwt.encode({"sub": "ann", "jti": token_id, "exp": 10**10}, SECRET, "HS256")
+
+
 def relay(*arguments: object) -> dict[str, Any]:
     """Run a command with ``--json``, and return its result."""
     command = [sys.executable, "-P", "-c", "from relay.cli.main import main; main()", *map(str, arguments), "--json"]
@@ -68,8 +82,8 @@ def relay(*arguments: object) -> dict[str, Any]:
 
 
 def start(*nodes: NodeProcess) -> None:
-    """Start nodes concurrently."""
-    with ThreadPoolExecutor(len(nodes)) as pool:
+    """Start nodes concurrently, but not so many at once that they time out on a small machine."""
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
         list(pool.map(NodeProcess.start, nodes))
 
 
@@ -112,11 +126,11 @@ async def until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(0.05)
 
 
-async def write(client: Client, name: str, ledger: Ledger, size: int, ending: asyncio.Event) -> None:
+async def write(client: Client, name: str, ledger: Ledger, load: Load, ending: asyncio.Event) -> None:
     """Write to one channel or queue until ``ending`` is set, recording each acknowledgement."""
 
     async def one(number: int) -> None:
-        value = f"{name} {number} ".ljust(size, "x")
+        value = f"{name} {number} ".ljust(load.size, "x")
         send = client.enqueue if name in QUEUES else client.publish
         stored = await send(name, value, idempotency_key=str(number))
         ledger[name][stored.offset] = value
@@ -124,9 +138,10 @@ async def write(client: Client, name: str, ledger: Ledger, size: int, ending: as
     while not ending.is_set():
         first = len(ledger[name])
         await asyncio.gather(*map(one, range(first, first + WINDOW)))
+        await asyncio.sleep(load.pause_s)
 
 
-async def back_up(cluster: ClusterProcesses, target: Path, messages: int, size: int) -> tuple[Ledger, dict[str, Any]]:
+async def back_up(cluster: ClusterProcesses, target: Path, load: Load) -> tuple[Ledger, dict[str, Any]]:
     """Back up the cluster while clients write. Return what was acknowledged before the backup began, and figures."""
     ledger: Ledger = {name: {} for name in (*CHANNELS, *QUEUES)}
     ending = asyncio.Event()
@@ -144,8 +159,8 @@ async def back_up(cluster: ClusterProcesses, target: Path, messages: int, size: 
             assert sensor.request(publish("alarms", b"fire", 1, 1))[0] == PUBACK
         async with asyncio.TaskGroup() as writers:
             for at, name in enumerate(ledger):
-                writers.create_task(write(clients[at % len(clients)], name, ledger, size, ending))
-            await until(lambda: sum(map(len, ledger.values())) >= messages)
+                writers.create_task(write(clients[at % len(clients)], name, ledger, load, ending))
+            await until(lambda: sum(map(len, ledger.values())) >= load.messages)
             before, began = {name: dict(rows) for name, rows in ledger.items()}, time.monotonic()
             await asyncio.to_thread(relay, "cluster", "backup", target, "--url", cluster.url(len(cluster.nodes)))
             took_s = time.monotonic() - began
@@ -165,7 +180,7 @@ async def read(client: Client, name: str) -> tuple[str, dict[int, str]]:
         return found.epoch, {each.offset: each.value for each in found.events}
     rows: dict[int, str] = {}
     while page := (await client.queue(name, "peek", after=max(rows, default=0), limit=100))["messages"]:
-        rows |= {int(each["number"]): json.loads(base64.b64decode(each["data"])) for each in page}
+        rows |= {each["offset"]: base64.b64decode(each["data"]).decode() for each in page}
     return "", rows
 
 
@@ -191,10 +206,10 @@ async def check(node: NodeProcess, ledger: Ledger, old_epochs: set[str], device:
             wrong.append("the key has changed")
         if [each.value for each in await client.last_values("door")] != ["open"]:
             wrong.append("the last value is lost")
-    with contextlib.suppress(Unauthenticated):
-        token = jwt.encode({"sub": "ann", "jti": "stolen", "exp": 10**10}, SECRET, "HS256")
-        async with await connect(node.tcp, token=token):
-            wrong.append("the revoked token is accepted")
+    async with await connect(node.tcp, token=token("valid")):
+        with contextlib.suppress(Unauthenticated):
+            async with await connect(node.tcp, token=token("stolen")):
+                wrong.append("the revoked token is accepted")
     with MqttSocket(node.stream, device, clean=False) as sleeper:
         if not sleeper.session_present or sleeper.receive().payload != b"fire":
             wrong.append("the persistent session is lost")
@@ -239,7 +254,7 @@ def recover(cluster: ClusterProcesses, ledger: Ledger) -> NodeProcess:
     return survivor
 
 
-def campaign(messages: int, size: int = 500, before: int = 3, after: int = 5) -> dict[str, Any]:
+def campaign(load: Load, before: int = 3, after: int = 5) -> dict[str, Any]:
     """Run the campaign and return its figures."""
     with contextlib.ExitStack() as stack:
         backup = Path(tempfile.mkdtemp(prefix="relay-backup-")) / "cluster.backup"
@@ -247,7 +262,7 @@ def campaign(messages: int, size: int = 500, before: int = 3, after: int = 5) ->
         with contextlib.closing(ClusterProcesses(before, **SETTINGS)) as old:
             start(*old.nodes.values())
             wait_until_ready(*old.nodes.values())
-            ledger, figures = asyncio.run(back_up(old, backup, messages, size))
+            ledger, figures = asyncio.run(back_up(old, backup, load))
             figures["backup bytes"] = backup.stat().st_size
             epochs = asyncio.run(epochs_of(old.nodes[1]))
             figures["peak MB until the backup ended"] = peak_megabytes(*old.nodes.values())
@@ -273,7 +288,7 @@ def main() -> int:
     parser.add_argument("--after", type=int, default=5, help="nodes in the cluster that is restored")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    return report(campaign(options.messages, options.size, options.before, options.after), options.json)
+    return report(campaign(Load(options.messages, options.size), options.before, options.after), options.json)
 
 
 if __name__ == "__main__":
