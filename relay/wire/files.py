@@ -134,7 +134,7 @@ def check_file_name(name: str) -> None:
         why = "it must not contain a directory, a drive or `..`"
     elif name.startswith((".", "-", " ")) or name.endswith((".", " ")):
         why = "it may not begin with `.`, `-` or a space, nor end with `.` or a space"
-    elif any(each in _REORDERING or unicodedata.category(each) in ("Cc", "Cs", "Zl", "Zp") for each in name):
+    elif any(map(_is_control, name)):
         why = "it has control characters"
     elif len(name.encode()) > NAME_BYTES_MAX:
         why = f"it is longer than {NAME_BYTES_MAX} bytes"
@@ -143,6 +143,24 @@ def check_file_name(name: str) -> None:
     else:
         return
     raise BadName(f"the file's name {name[:NAME_BYTES_MAX]!r} is refused: {why}; send it under another name")
+
+
+def safe_file_name(name: str) -> str:
+    """Return a name that is as close to ``name`` as ``check_file_name`` allows."""
+    name = re.split(r"[/\\]", name)[-1].replace(":", "-")
+    name = "".join(each for each in name if not _is_control(each)).lstrip(".- ").rstrip(". ")
+    if _RESERVED.fullmatch(name):
+        name = "_" + name
+    if len(name.encode()) > NAME_BYTES_MAX:
+        stem, dot, extension = name.rpartition(".")
+        ending = dot + extension if stem and len(extension) <= 10 else ""
+        name = name.encode()[: NAME_BYTES_MAX - len(ending.encode())].decode(errors="ignore").rstrip(". ") + ending
+        return safe_file_name(name)
+    return name or "file"
+
+
+def _is_control(character: str) -> bool:
+    return character in _REORDERING or unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp")
 
 
 # Former names, kept for compatibility.

@@ -1,7 +1,7 @@
 """The file store's HTTP API: tus 1.0.0 uploads (https://tus.io) and range downloads (RFC 9110 section 14).
 
     POST /files         Start an upload. Takes ``Upload-Length``, and ``Upload-Metadata`` with ``filename`` and
-                        optionally ``to`` and ``keep_s``.
+                        optionally ``to`` and ``keep_s``. The body may have the first data.
     HEAD /files/ID      With ``Tus-Resumable``, return the upload offset.
     PATCH /files/ID     Append data.
     DELETE /files/ID    Delete the file.
@@ -28,13 +28,14 @@ from relay.http.message import NO_STORE, Handler, Headers, HttpError, Request, R
 from relay.http.site import Route
 from relay.nat.files.partial_file import PartialFile
 from relay.nat.files.store import PATH, FileRepository, StoredFile
-from relay.wire.files import PIECE_BYTES, SIZE_MAX
+from relay.wire.files import PIECE_BYTES, SIZE_MAX, safe_file_name
 
 VERSION: Final = b"1.0.0"
+DATA: Final = b"application/offset+octet-stream"
 TUS: Final[Headers] = [(b"Tus-Resumable", VERSION)]
 EXPOSED: Final = (
-    b"Location, Upload-Offset, Upload-Length, Upload-Expires, Tus-Resumable, Tus-Version, Tus-Max-Size, Tus-Extension, "
-    b"Content-Range, Content-Disposition, ETag"
+    b"Location, Upload-Offset, Upload-Length, Upload-Expires, Upload-Metadata, Tus-Resumable, Tus-Version, "
+    b"Tus-Max-Size, Tus-Extension, Content-Range, Content-Disposition, ETag"
 )
 INERT: Final[Headers] = [
     (b"Content-Type", b"application/octet-stream"), (b"X-Content-Type-Options", b"nosniff"),
@@ -107,7 +108,7 @@ class FileHttpApi:
 
     async def _options(self, request: Request) -> Response:
         headers = [
-            (b"Tus-Version", VERSION), (b"Tus-Extension", b"creation,expiration,termination"),
+            (b"Tus-Version", VERSION), (b"Tus-Extension", b"creation,creation-with-upload,expiration,termination"),
             (b"Tus-Max-Size", b"%d" % self._store.config.user_bytes_max),
             (b"Access-Control-Allow-Methods", b"GET, HEAD, POST, PATCH, DELETE"),
             (b"Access-Control-Allow-Headers", request.all(b"access-control-request-headers")),
@@ -117,15 +118,19 @@ class FileHttpApi:
     async def _create(self, request: Request) -> Response:
         who, repository, metadata = await self._authenticate(request), self._store, _metadata(request)
         size, keep_s = _number(request.get(b"upload-length"), "Upload-Length"), metadata.get("keep_s", "0").encode()
-        name = metadata.get("filename") or metadata.get("name", "")
+        name = safe_file_name(metadata.get("filename") or metadata.get("name", ""))
         to = metadata.get("to", who.user)
         await self._approve(who, to)
-        stored = await repository.begin(who, to, name, size, "", _number(keep_s, "keep_s"))
-        if not size:
+        header = request.all(b"upload-metadata").decode("latin-1")
+        stored = await repository.begin(who, to, name, size, "", _number(keep_s, "keep_s"), header)
+        headers = []
+        if request.media_type == DATA:
+            headers.append(await self._receive(request, stored, 0))
+        elif not size:
             await repository.finish(stored)
         # The location is relative, so that it works behind a proxy that adds a prefix.
         location = f"{'' if request.path.endswith('/') else 'files/'}{stored.record.id}".encode()
-        return Response(status=HTTPStatus.CREATED, headers=[(b"Location", location), _expires(stored)])
+        return Response(status=HTTPStatus.CREATED, headers=[*headers, (b"Location", location), _expires(stored)])
 
     async def _overridden(self, request: Request) -> Response:
         methods = {b"PATCH": self._patch, b"DELETE": self._delete}
@@ -143,19 +148,27 @@ class FileHttpApi:
         if offset == record.size:
             await repository.finish(stored)  # the request with the last bytes may have been interrupted
         headers = [(b"Upload-Offset", b"%d" % offset), (b"Upload-Length", b"%d" % record.size), NO_STORE]
+        if record.tus_metadata:
+            headers.append((b"Upload-Metadata", record.tus_metadata.encode("latin-1")))
         return Response(headers=[*headers, _expires(stored)])
 
     async def _patch(self, request: Request) -> Response:
-        repository, stored = self._store, await self._upload(request)
-        if request.media_type != b"application/offset+octet-stream":
+        stored = await self._upload(request)
+        if request.media_type != DATA:
             raise HttpError(415, "Content-Type: application/offset+octet-stream is expected")
         offset = _number(request.get(b"upload-offset"), "Upload-Offset")
+        headers = [await self._receive(request, stored, offset), _expires(stored)]
+        return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
+
+    async def _receive(self, request: Request, stored: StoredFile, offset: int) -> tuple[bytes, bytes]:
+        """Append the request's body at ``offset``, and return the ``Upload-Offset`` header for the response."""
+        repository = self._store
         await repository.write(stored, partial(_append, offset, b""))
         async for data in request:
             await repository.write(stored, partial(_append, offset, data))
             offset += len(data)
         await (repository.finish(stored) if offset == stored.record.size else repository.note(stored))
-        return Response(status=HTTPStatus.NO_CONTENT, headers=[(b"Upload-Offset", b"%d" % offset), _expires(stored)])
+        return b"Upload-Offset", b"%d" % offset
 
     async def _upload(self, request: Request) -> StoredFile:
         stored = self._store.find(await self._authenticate(request), request.rest, sending=True)
@@ -174,9 +187,10 @@ class FileHttpApi:
     async def _get(self, request: Request) -> Response:
         repository = self._store
         stored = repository.files.get(request.rest)
-        if not request.query.startswith("key="):
+        key = next((each for each in request.query.split("&") if each.startswith("key=")), None)
+        if key is None:
             stored = repository.find(await self._authenticate(request), request.rest)
-        elif not (stored and stored.record.whole and hmac.compare_digest(request.query.encode(), _query(stored))):
+        elif not (stored and stored.record.whole and hmac.compare_digest(key.encode(), _query(stored))):
             raise errors.NotFound("there is no stored file with this id and key; it may have expired")
         assert stored is not None
         record = stored.record

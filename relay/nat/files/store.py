@@ -49,6 +49,7 @@ class FileMetadata(msgspec.Struct):
         expires_at: The expiry, as Unix time.
         offset: The number of bytes of an HTTP upload that are synced to disk.
         whole: Whether the file is complete.
+        tus_metadata: The ``Upload-Metadata`` header of an HTTP upload.
     """
 
     id: str
@@ -63,6 +64,7 @@ class FileMetadata(msgspec.Struct):
     expires_at: float
     offset: int = 0
     whole: bool = False
+    tus_metadata: str = ""
 
     def shown(self) -> StoredFileInfo:
         """Return the description that the sender and recipient see."""
@@ -119,7 +121,9 @@ class FileRepository:
             except msgspec.DecodeError as error:
                 log.error("{path} cannot be read, so its file is not served: {error}", path=str(path), error=str(error))
 
-    async def begin(self, who: Identity, to: str, name: str, size: int, root: str, keep_s: float) -> StoredFile:
+    async def begin(
+        self, who: Identity, to: str, name: str, size: int, root: str, keep_s: float, tus_metadata: str = ""
+    ) -> StoredFile:
         """Start an upload.
 
         If the file's hash (``root``) is given and ``who`` has already offered the same file, return the existing upload
@@ -138,9 +142,9 @@ class FileRepository:
         config, id_, key = self.config, os.urandom(8).hex(), os.urandom(16).hex()
         keep_s = min(keep_s or config.keep_s_max, config.keep_s_max)
         expires_at = self._unix_time() + config.unfinished_s
-        stored = self.files[id_] = StoredFile(
-            FileMetadata(id_, key, who.realm, who.user, to, name, size, root, keep_s, expires_at)
-        )
+        record = FileMetadata(id_, key, who.realm, who.user, to, name, size, root, keep_s, expires_at)
+        record.tus_metadata = tus_metadata
+        stored = self.files[id_] = StoredFile(record)
         promised = sum(each.record.size - (each.part.done if each.part else 0) for each in self._open)
 
         def make() -> None:

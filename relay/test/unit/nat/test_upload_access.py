@@ -30,7 +30,7 @@ class Services(dict):
     config = CONFIG
 
 
-class UploadAccessTests(SynchronousTestCase):
+class UploadCase(SynchronousTestCase):
     def setUp(self):
         core = self.core = Core(msgspec.structs.replace(CONFIG, auth=AUTH))
         core.identify = lambda hello, peer: Identity(
@@ -45,6 +45,8 @@ class UploadAccessTests(SynchronousTestCase):
         self.store.load()
         self.talk = Talk(*service.routes(), wheel=core.hub.wheel)
 
+
+class UploadAccessTests(UploadCase):
     def request(self, method, path, credential, approved=True):
         """Send a request, and return its status and the queries that the authorizer received."""
         self.talk.transport.feed(
