@@ -50,7 +50,7 @@ class WebSocket(Section, frozen=True, kw_only=True):
         tuple[Text, ...],
         Meta(
             description="cross-origin pages that may connect, as Origin values with `*` as a wildcard; pages from the "
-            "same host are always allowed"
+            "same origin are always allowed"
         ),
     ] = ()
     compression: Annotated[bool, Meta(description="offer permessage-deflate")] = False

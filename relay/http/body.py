@@ -39,13 +39,13 @@ class RequestBody:
     """
 
     __slots__ = (
-        "_bytes_max", "_connection", "_framing", "_pieces", "_total", "_waiting", "expected", "failure", "held",
+        "_connection", "_framing", "_pieces", "_total", "_waiting", "bytes_max", "expected", "failure", "held",
         "whole",
     )  # fmt: skip
 
     def __init__(self, length: int, bytes_max: int, expected: bool, connection: BodySource) -> None:
         self._framing: Framing = ChunkedFraming() if length == CHUNKED else ContentLengthFraming(length)
-        self._bytes_max = bytes_max
+        self.bytes_max = bytes_max
         self._connection = connection
         self.expected = expected
         self._pieces: list[bytes] = []
@@ -70,7 +70,7 @@ class RequestBody:
             self._pieces.append(piece)
             self.held += len(piece)
             self._total += len(piece)
-            if self._total > self._bytes_max:
+            if self._total > self.bytes_max:
                 self._too_large()
                 return b""
         self.whole = self._framing.done
@@ -78,7 +78,7 @@ class RequestBody:
 
     def skippable(self) -> bool:
         """Return whether the unread rest of the body is worth discarding, so that the connection can be reused."""
-        return self.failure is None and not self.expected and self._bytes_max <= HELD_BYTES_MAX
+        return self.failure is None and not self.expected and self.bytes_max <= HELD_BYTES_MAX
 
     def skip(self, data: bytes) -> bytes:
         """Like ``feed``, but discard the body."""
@@ -141,5 +141,5 @@ class RequestBody:
         self._pieces.clear()
         self.held = 0
         self.failure = HttpError(
-            HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"the body is larger than {self._bytes_max} bytes, the limit here"
+            HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"the body is larger than {self.bytes_max} bytes, the limit here"
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -103,12 +104,13 @@ class HeadCache:
         who: The cached authentication result, together with the state that it was derived from.
     """
 
-    __slots__ = ("caller", "headers", "media_type", "options", "rest", "route", "who")
+    __slots__ = ("caller", "coding", "headers", "media_type", "options", "rest", "route", "who")
 
     def __init__(self, headers: Headers, options: object) -> None:
         self.headers = headers
         self.options = options
         self.caller: client_address.ClientAddress | None = None
+        self.coding: bytes | None = None
         self.media_type: bytes | None = None
         self.route: Route | None = None
         self.rest = ""
@@ -156,6 +158,14 @@ class Request:
             known.media_type = (self.get(b"content-type") or b"").partition(b";")[0].strip().lower()
         return known.media_type
 
+    @property
+    def coding(self) -> bytes:
+        """The body's content coding in lower case, or b"" if it has none."""
+        known = self.known
+        if known.coding is None:
+            known.coding = self.all(b"content-encoding").strip().lower().removeprefix(b"identity")
+        return known.coding
+
     def get(self, name: bytes) -> bytes | None:
         """Return the first value of the header ``name``, which must be in lower case, or None."""
         for each, value in self.headers:
@@ -168,16 +178,26 @@ class Request:
         return b", ".join([value for each, value in self.headers if each == name])
 
     def __aiter__(self) -> AsyncGenerator[bytes, None]:
-        return _nothing() if self.body is None else self.body.pieces()
+        if self.body is None:
+            return _nothing()
+        if self.coding:
+            raise _unsupported_coding(b"identity")
+        return self.body.pieces()
 
     def at_once(self) -> bytes | None:
         """Return the whole body if it is available without waiting. If this returns None, use ``read``."""
-        return b"" if self.body is None else self.body.at_once()
+        return b"" if self.body is None else None if self.coding else self.body.at_once()
 
     async def read(self) -> bytes:
-        """Read the whole body. Raises ``HttpError`` if it is too large, malformed or too slow."""
+        """Read and decompress the whole body. Raises ``HttpError`` if it is too large, malformed or too slow."""
         body = self.body
-        return b"" if body is None else await body.read()
+        if body is None:
+            return b""
+        if not self.coding:
+            return await body.read()
+        if self.coding not in (b"gzip", b"x-gzip", b"deflate"):
+            raise _unsupported_coding(b"gzip, deflate")
+        return _decompressed(await body.read(), body.bytes_max)
 
     async def value(self, kind: type[T]) -> T:
         """Decode the body as JSON of type ``kind``. If a value is invalid, raise an ``HttpError`` that says which."""
@@ -188,6 +208,26 @@ class Request:
             raise HttpError(HTTPStatus.UNPROCESSABLE_ENTITY, str(error)) from None
         except msgspec.DecodeError as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not JSON: {error}") from None
+
+
+def _unsupported_coding(accepted: bytes) -> HttpError:
+    message = f"this Content-Encoding is not supported here; use {accepted.decode()}"
+    return HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, message, [(b"Accept-Encoding", accepted)])
+
+
+def _decompressed(data: bytes, bytes_max: int) -> bytes:
+    """Decompress a gzip or zlib stream. Raise ``HttpError`` if it is invalid or expands beyond ``bytes_max``."""
+    stream = zlib.decompressobj(32 + zlib.MAX_WBITS)  # 32 accepts both headers
+    try:
+        data = stream.decompress(data, bytes_max + 1)
+    except zlib.error as error:
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"the body does not match its Content-Encoding: {error}") from None
+    if len(data) > bytes_max:
+        message = f"the decompressed body is larger than {bytes_max} bytes, the limit here"
+        raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, message)
+    if not stream.eof or stream.unused_data:
+        raise HttpError(HTTPStatus.BAD_REQUEST, "the body must be exactly one complete compressed stream")
+    return data
 
 
 async def _nothing() -> AsyncGenerator[bytes, None]:

@@ -97,6 +97,8 @@ class MessageOperations:
         """Push a message to one target. Conflicting targets are rejected, because all but one would be ignored."""
         if request.queue or request.everybody or request.device:
             _check_target(request)
+        if 0 < request.deliver_at < table.YEAR_2001_MS:
+            raise errors.BadBody(f"deliver_at must be Unix time in ms; {request.deliver_at} is in seconds, or a delay")
         fields = _fields(request, _PUSH) or {}
         for number, value in ((kinds.LEVEL, request.level), (kinds.PRIORITY, request.priority)):
             if value is not None:

@@ -175,6 +175,11 @@ class ManyTests(ApiCase):
         problem = self.problem(422, "batch", b'{"steps":[{},{"publish":{"chanel":"a"}}]}')
         self.assertEqual(problem["at"], "$.steps[1].publish")
 
+    def test_deliver_at_outside_the_schema_is_rejected(self):
+        push = {"name": "a", "everybody": True, "deliver_at": 39463}
+        (reply,) = self.json("batch", msgspec.json.encode({"steps": [{"push": push}]}))["replies"]
+        self.assertEqual(reply["error"]["error"], "bad_body")
+
     def test_large_batch(self):
         """Others have their turn between parts of a large batch; who leaves in the middle takes the rest back."""
         guest = self.core.guest("ann")
