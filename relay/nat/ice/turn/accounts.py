@@ -137,7 +137,8 @@ class Accounts:
 
     def take(self, username: str) -> Account | None:
         """Reserve an allocation and return its account, or None if the user or realm is at its limit."""
-        name = username.partition(":")[2]
+        # coturn also allows a bare expiry. It identifies no user, so only the same credential shares its account.
+        name = username.partition(":")[2] or f":{username}"
         realm_name = name.partition("/")[0] if "/" in name else "default"
         realm = self._realms.get(realm_name) or Quota(realm_name)
         account = self._users.get(name) or Account(name, realm, self)

@@ -13,7 +13,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
-from typing import Any, Final, Protocol
+from types import SimpleNamespace
+from typing import Any, Final, Protocol, cast
+
+from twisted.logger import Logger
 
 from relay.config.direct import Turn
 from relay.errors import RemoteProtocolError
@@ -23,6 +26,9 @@ from relay.nat.ice.stun import Place, StunMessage
 from relay.nat.ice.turn import accounts as accounts
 from relay.nat.ice.turn.allocation import Allocation, ChannelBinding, ClientTransport, RelayedPort, RelayState
 from relay.nat.ice.turn.peer_policy import PeerPolicy, Verdict
+from relay.util.log_throttle import LogThrottle, SecondsClock
+
+log = Logger()
 
 LIFETIME_S: Final = 600
 LIFETIME_S_MAX: Final = 3600
@@ -91,6 +97,7 @@ class TurnServer:
         self.traffic = RelayState()
         self.accounts = accounts.Accounts(config, clock)
         self.refused = dict.fromkeys(REASONS, 0)
+        self._quota_log = LogThrottle(cast(SecondsClock, SimpleNamespace(seconds=clock)))
         self._config = config
         self._secret = secret
         self._allocator = machine
@@ -249,6 +256,12 @@ class TurnServer:
         if not opened:
             for each in taken:
                 self.accounts.give_back(each)
+            if len(taken) < count and self._quota_log.allows("quota"):
+                log.warn(
+                    "refused a TURN allocation for {username!r}: direct.turn.allocations_per_user_max or "
+                    "allocations_per_realm_max is reached",
+                    username=requested[stun.USERNAME],
+                )
             raise _Refusal(508 if len(taken) == count else 486)
         named = stun.written(host if six else config.public_address or host)
         return [(relay, (named, port), account) for (relay, port), account in zip(opened, taken, strict=True)]
