@@ -16,6 +16,7 @@ check every second detects this and listens again.
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import struct
 import time
@@ -162,6 +163,29 @@ class UnixPort(NativePort, unix.Port):
     """A port on a UNIX stream socket."""
 
     _stream_type = UnixServer
+
+
+class AdoptedUnixPort(UnixPort):
+    """A port on a UNIX socket that another process created. Its file's mode is kept, and the file is not removed."""
+
+    _shouldShutdown = False  # noqa: N815 - a shutdown would affect every process that shares the socket
+    _preexistingSocket: Any  # noqa: N815
+
+    def startListening(self) -> None:
+        """Start accepting connections."""
+        log.msg(f"{self._getLogPrefix(self.factory)} starting on {os.fsdecode(self._bindPath)!r}")
+        self.factory.doStart()
+        self.socket, self._preexistingSocket = self._preexistingSocket, None
+        self.backlog = socket.SOMAXCONN
+        self.connected = True
+        self.fileno = self.socket.fileno  # type: ignore[method-assign]  # as Twisted's ports do
+        self.startReading()
+
+    def connectionLost(self, reason: Any) -> None:
+        """Close the socket and notify the factory."""
+        self.stopReading()
+        self.reactor.closed(self)
+        tcp.Port.connectionLost(self, reason)
 
 
 def backlog_of(sock: socket.socket) -> int:

@@ -43,7 +43,7 @@ from zope.interface import implementer
 from relay.reactor.connector import Bind, TcpConnector, UnixConnector
 from relay.reactor.datagram import MulticastPort, NativeDatagrams, UdpPort
 from relay.reactor.iteration import IReactorTurn, IterationClock, LazyLogContext, LoopIteration
-from relay.reactor.port import NativePort, TcpPort, UnixPort
+from relay.reactor.port import AdoptedUnixPort, NativePort, TcpPort, UnixPort
 from relay.reactor.signals import Signals
 from relay.reactor.stream import PendingTransport, Stream, hand_over
 from relay.reactor.tcp import TcpServer
@@ -187,10 +187,7 @@ class UvReactor(AsyncioSelectorReactor):
             raise UnsupportedAddressFamily(addressFamily)
         listening: Any  # Twisted's two ports have no typed base in common
         if addressFamily == socket.AF_UNIX:
-            listening = UnixPort._fromListeningDescriptor(self, fileDescriptor, factory)
-            listening.backlog = socket.SOMAXCONN
-            listening._bindPath = b"\0" + listening._bindPath  # looks abstract, so Twisted leaves the file alone
-            listening._shouldShutdown = False  # a shutdown would affect every process that shares it
+            listening = AdoptedUnixPort._fromListeningDescriptor(self, fileDescriptor, factory)
         else:
             listening = TcpPort._fromListeningDescriptor(self, fileDescriptor, addressFamily, factory)
         listening.startListening()
