@@ -22,6 +22,7 @@ _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and
 @click.option("--name", default="", help="Name of the tunnel; for http its subdomain. Default: a random one.")
 @click.option("--port", type=click.IntRange(1, 65_535), help="tcp, udp: the port at the node. Default: any free one.")
 @click.option("--host", default="", help="http: this host instead of NAME.DOMAIN.")
+@click.option("--host-header", default="", metavar="HOST", help="http: send this Host to the service, as in localhost.")
 @click.option("--path", default="", help="http: only this path and all below it.")
 @click.option("--to", multiple=True, metavar="USER", help="tcp: no public port; only USER may `relay forward` to it.")
 @click.option("--balance", type=click.Choice(["round_robin", "weighted", "sticky"]),
@@ -40,7 +41,7 @@ _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and
 @_quiet
 @connection
 def expose(**options: Any) -> None:
-    """Make the service at TARGET (PORT, HOST:PORT or unix:PATH) reachable through a node.
+    """Make the service at TARGET (PORT, HOST:PORT, unix:PATH or an http URL) reachable through a node.
 
     \b
     relay expose http 3000 --name demo

@@ -82,6 +82,13 @@ class Tunnels(Section, frozen=True, kw_only=True):
     windows_bytes_max: Annotated[
         Count, Meta(description="total amount by which the windows of one client's streams may grow")
     ] = 67_108_864
+    body_bytes_max: Annotated[Positive, Meta(description="largest body of a request to an HTTP tunnel")] = 1_073_741_824
+    answer_s: Annotated[
+        PositiveSeconds, Meta(description="HTTP tunnels: time limit from the end of a request to the response headers")
+    ] = 60.0
+    silence_s: Annotated[
+        PositiveSeconds, Meta(description="HTTP tunnels: a response or WebSocket may be silent for this long")
+    ] = 600.0
     flows_max: Annotated[Positive, Meta(description="source addresses tracked for one UDP port")] = 1024
     flow_idle_s: Annotated[
         PositiveSeconds, Meta(description="a UDP source address expires after this long without traffic")

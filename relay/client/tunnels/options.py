@@ -5,6 +5,7 @@ The Python API, the command line and the tunnels file all use these types.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Annotated, Final, Literal, NamedTuple
 
@@ -15,7 +16,9 @@ from relay.errors import ConfigError
 from relay.wire.tunnels.messages import TunnelRequest
 
 LOOPBACK: Final = "127.0.0.1"
+LOOPBACK_6: Final = "::1"
 UNIX: Final = "unix:"
+_HOST: Final = re.compile(r"[\w.:%-]*\Z")
 _NAME: Final = "small letters, digits, - and ."
 _PATH: Final = "a path such as /api"
 
@@ -33,21 +36,42 @@ class Target(NamedTuple):
 
 
 def target_of(text: str | int) -> Target:
-    """Parse ``PORT``, ``HOST:PORT`` or ``unix:PATH``. Raises ``ConfigError``."""
-    text = str(text)
+    """Parse ``PORT``, ``HOST:PORT``, ``unix:PATH`` or ``http://HOST[:PORT]``. Raises ``ConfigError``."""
+    given = text = str(text).strip()
     if text.startswith(UNIX) and text != UNIX:
         return Target(text.removeprefix(UNIX), 0)
+    scheme, is_url, rest = text.partition("://")
+    if is_url:
+        text, _, path = rest.partition("/")
+        if scheme.lower() != "http":
+            raise ConfigError(
+                f"{given}: a tunnel cannot connect with {scheme}; give the service's HOST:PORT, which for an http "
+                "tunnel must not use TLS"
+            )
+        if path:
+            raise ConfigError(f"{given}: a tunnel exposes the whole service; remove the path, or use --path /{path}")
+        if text.endswith("]") or ":" not in text:
+            text += ":80"
     host, _, port = text.rpartition(":")
-    if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) <= 65_535):
-        raise ConfigError(f"expected PORT, HOST:PORT or unix:PATH, got {text!r}")
-    return Target(host.removeprefix("[").removesuffix("]") or LOOPBACK, int(port))
+    host = host.removeprefix("[").removesuffix("]")
+    if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) <= 65_535 and _HOST.match(host)):
+        raise ConfigError(f"expected PORT, HOST:PORT or unix:PATH, got {given!r}")
+    return Target(host or LOOPBACK, int(port))
+
+
+def hosts_of(text: str | int) -> tuple[str, ...]:
+    """Return the hosts at which to look for the target ``text``, in order.
+
+    A bare port means this machine, where a service that listens on ``localhost`` may have either loopback address.
+    """
+    return (LOOPBACK, LOOPBACK_6) if str(text).strip().lstrip(":").isdecimal() else (target_of(text).host,)
 
 
 class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A local service to expose. The fields inherited from ``TunnelRequest`` are sent to the node.
 
     Attributes:
-        target: The service's address: ``PORT``, ``HOST:PORT`` or ``unix:PATH``.
+        target: The service's address: ``PORT``, ``HOST:PORT``, ``unix:PATH`` or ``http://HOST:PORT``.
         proxy_protocol: The version of the PROXY protocol header to send on each connection, or 0 for none.
         health_s: The interval between health checks. If 0, checks run only if ``health_path`` is set.
         health_path: The path to GET for a health check. If empty, the check only connects.
@@ -65,6 +89,8 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
         target = target_of(self.target)
         if self.kind == "udp" and (self.proxy_protocol or self.health_s or self.health_path or not target.port):
             raise ConfigError("udp has no PROXY protocol, no health checks and no Unix sockets")
+        if self.host_header and self.kind != "http":
+            raise ConfigError("only http tunnels have a Host header")
         if self.to and self.kind != "tcp":
             raise ConfigError("only tcp can be forwarded between clients")
         fields = {name: getattr(self, name) for name in TunnelRequest.__struct_fields__}
@@ -79,7 +105,9 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
 def mistake(error: msgspec.ValidationError, fields: Mapping[str, object]) -> ConfigError:
     """Convert an ``Exposure`` validation error to a readable message that does not quote a regular expression."""
     field = str(error).rpartition("$.")[2].rstrip("`")
-    expected = {"name": _NAME, "host": _NAME, "path": _PATH, "health_path": _PATH}.get(field)
+    expected = {
+        "name": _NAME, "host": _NAME, "path": _PATH, "health_path": _PATH, "host_header": "HOST or HOST:PORT",
+    }.get(field)  # fmt: skip
     return ConfigError(str(error) if expected is None else f"{field}: expected {expected}, got {fields[field]!r}")
 
 

@@ -6,14 +6,16 @@ import asyncio
 import os
 import re
 import time
-from collections.abc import Callable, Coroutine
-from typing import Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final, NamedTuple, TypeVar
 
 from relay.client.tunnels.local_connection import LocalConnection
-from relay.client.tunnels.options import Exposure, target_of
+from relay.client.tunnels.options import Exposure, hosts_of, target_of
 from relay.wire.tunnels import proxy_header
 from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.stream import Stream
+
+T = TypeVar("T")
 
 CONNECT_S: Final = 10.0
 CHECK_S: Final = 2.0
@@ -70,6 +72,7 @@ class LocalService:
     def __init__(self, exposure: Exposure, spawn: Spawn, seen: Callable[[AccessRecord], object] | None) -> None:
         self.exposure = exposure
         self.target = target_of(exposure.target)
+        self._hosts = hosts_of(exposure.target)
         self._spawn = spawn
         self._seen = seen
 
@@ -87,8 +90,10 @@ class LocalService:
         writer = None
         try:
             async with asyncio.timeout(CHECK_S):
-                opening = asyncio.open_connection(host, port) if port else asyncio.open_unix_connection(host)
-                reader, writer = await opening
+                if port:
+                    reader, writer = await self._connect(lambda each: asyncio.open_connection(each, port))
+                else:
+                    reader, writer = await asyncio.open_unix_connection(host)
                 if exposure.proxy_protocol:
                     writer.write(proxy_header.header(exposure.proxy_protocol, StreamOpenInfo(0)))
                 if not exposure.health_path:
@@ -102,12 +107,22 @@ class LocalService:
             if writer is not None:
                 writer.close()
 
+    async def _connect(self, connect: Callable[[str], Awaitable[T]]) -> T:
+        """Call ``connect`` with each of the target's hosts until one accepts. Otherwise raise the first error."""
+        errors = []
+        for host in self._hosts:
+            try:
+                return await connect(host)
+            except OSError as error:
+                errors.append(error)
+        raise errors[0]
+
     async def _join(self, stream: Stream, local: LocalConnection, visitor: str) -> None:
         loop, (host, port) = asyncio.get_running_loop(), self.target
         try:
             async with asyncio.timeout(CONNECT_S):
                 if port:
-                    await loop.create_connection(lambda: local, host, port)
+                    await self._connect(lambda each: loop.create_connection(lambda: local, each, port))
                 else:
                     await loop.create_unix_connection(lambda: local, host)
         except OSError as error:

@@ -6,11 +6,14 @@ from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final
 
+from twisted.internet.interfaces import IHalfCloseableProtocol
+from zope.interface import implementer
+
 from relay.http.client_address import ClientAddressResolver
 from relay.http.connection import HttpConnection, HttpFactory, RequestProcessor
 from relay.http.exchange import HttpExchange
 from relay.http.head import ParsedHead
-from relay.http.message import HeadCache, HttpError, Request, Response
+from relay.http.message import HeadCache, HttpError, HttpPeer, Request, Response
 from relay.http.site import Route
 from relay.nat.proxy import headers
 from relay.nat.proxy.acme import CHALLENGES, challenge
@@ -21,6 +24,45 @@ from relay.nat.proxy.routes import RouteEntry, RouteIndex, first_for, host_of
 NO_ROUTE: Final = HTTPStatus.NOT_FOUND, "there is no route for this host and path"
 NOT_ADMITTED: Final = HTTPStatus.FORBIDDEN, "this address may not use this route"
 NO_PATH: Final = HTTPStatus.METHOD_NOT_ALLOWED, "this proxy takes requests for paths only"
+HALF_CLOSED_S: Final = 10.0
+"""How long a client that has stopped sending waits for its response to begin."""
+
+
+@implementer(IHalfCloseableProtocol)
+class ProxyConnection(HttpConnection):
+    """A client's connection, which still gets its response if the client half-closes after a request.
+
+    A client that has left looks the same until something is written to it. Its request is therefore abandoned if the
+    response has already begun, or does not begin within ``HALF_CLOSED_S``.
+    """
+
+    __slots__ = ("_half_closed",)
+
+    def __init__(self, factory: HttpFactory, client: HttpPeer, lost: Callable[[], None]) -> None:
+        super().__init__(factory, client, lost)
+        self._half_closed = False
+
+    def finished(self, keep: bool) -> None:
+        """Finish the current request, and close the connection if no other can follow."""
+        super().finished(keep and not self._half_closed)
+
+    def readConnectionLost(self) -> None:
+        """Handle the end of the client's data."""
+        exchange = self.exchange
+        if isinstance(exchange, RequestForwarder) and exchange.awaits_response:
+            self._half_closed = True
+            self.factory.wheel.after(HALF_CLOSED_S, lambda: self._abandon(exchange))
+        elif exchange is None:
+            self._transport.loseConnection()
+        else:
+            self.abort()
+
+    def writeConnectionLost(self) -> None:
+        """Do nothing: the connection closes when the client stops sending."""
+
+    def _abandon(self, exchange: RequestForwarder) -> None:
+        if self.exchange is exchange and exchange.awaits_response:
+            self.abort()
 
 
 class RouteMatch(HeadCache):
@@ -62,6 +104,10 @@ class ProxyFrontend(HttpFactory):
         self._admits = admits
         self._own: Route | None = None
 
+    def connection(self, client: HttpPeer, lost: Callable[[], None]) -> HttpConnection:
+        """Create the protocol for a connection. ``lost`` is called when it closes."""
+        return ProxyConnection(self, client, lost)
+
     def exchange(self, connection: HttpConnection, head: ParsedHead) -> RequestProcessor:
         """Route the request ``head`` and return the object that will handle it."""
         proxy = self._proxy
@@ -91,7 +137,8 @@ class ProxyFrontend(HttpFactory):
             place = f"https://{host_of(visit.asked.host)}{proxy.https_port()}{head.target}".encode("latin-1")
             return self._answer(connection, head, Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", place)]))
         target = entry.stripped(head.target) if entry.route.strip_prefix else head.target
-        return RequestForwarder(connection, head, proxy, entry.pool, visit.asked, target, visit.address)
+        asked = headers.with_host(visit.asked, entry.host_header) if entry.host_header else visit.asked
+        return RequestForwarder(connection, head, proxy, entry.pool, asked, target, visit.address)
 
     def find(self, request: Request) -> Route:
         """Return the handler for a response that the proxy generates itself. Called by ``HttpExchange``."""

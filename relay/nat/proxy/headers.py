@@ -86,6 +86,11 @@ def asked(headers: Headers, address: str, secure: bool, trusted: bool) -> Reques
     return RequestHeaders(b"".join(lines), host, upgrade, known, secure, b"content-length" in found)
 
 
+def with_host(request: RequestHeaders, host: bytes) -> RequestHeaders:
+    """Return ``request`` with another ``Host`` header. ``X-Forwarded-Host`` still has the original."""
+    return msgspec.structs.replace(request, lines=b"Host: %b\r\n%b" % (host, request.lines.partition(b"\r\n")[2]))
+
+
 class ResponseHeaders(msgspec.Struct):
     """A backend's parsed response headers.
 

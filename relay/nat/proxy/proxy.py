@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import attrs
+from msgspec.structs import replace
 from twisted.internet.interfaces import IProtocol, IReactorTime
 
 from relay import errors
@@ -103,10 +104,16 @@ class Proxy:
         ways: Sequence[DynamicBackend],
         route: config.Route | None = None,
         policy: config.Policy = "round_robin",
+        limits: config.Pool | None = None,
+        host_header: str = "",
     ) -> None:
         """Register the backends in ``ways`` under the address ``tunnel:NAME``.
 
         If ``route`` is given, also add it as a route to those backends. Nothing changes if an error is raised.
+
+        Args:
+            limits: The settings of the route's pool, apart from its name, policy and backends.
+            host_header: Replaces the ``Host`` header of the route's requests.
 
         Raises:
             BadName: The route is invalid.
@@ -121,13 +128,16 @@ class Proxy:
         if route is not None and moved:
             self._check(label, route)
         self.offers[name] = DynamicRoute(tuple(ways), route, policy)
-        self._fill(config.Pool(name=label, policy=policy, backends=(config.Backend(address=label),)))
+        options = limits or config.Pool(name=label)
+        self._fill(replace(options, name=label, policy=policy, backends=(config.Backend(address=label),)))
         self._refill(label)
         if moved:
             self._unroute(before)
             if route is not None:
                 self._offered[tables.place_of(route)] = RouteEntry(route, self.pools[label])
             self._swap()
+        if route is not None:
+            self._offered[tables.place_of(route)].host_header = host_header.encode()
 
     def withdraw(self, name: str) -> None:
         """Remove the backends and route registered as ``name``. Requests in flight continue."""

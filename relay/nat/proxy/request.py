@@ -97,6 +97,11 @@ class RequestForwarder:
 
     # --- for the connection -----------------------------------------------------------------------------------------
 
+    @property
+    def awaits_response(self) -> bool:
+        """Whether the request is complete, is not an upgrade, and has no response yet."""
+        return not self._status and not self._request_headers.upgrade and (self.body is None or self.body.whole)
+
     def start(self) -> None:
         """Start forwarding the request."""
         body = self.body

@@ -64,13 +64,14 @@ def plain_path(path: str) -> str:
 
 
 class RouteEntry:
-    """A route with its pool."""
+    """A route with its pool. If ``host_header`` is set, backends get it instead of the request's host."""
 
-    __slots__ = ("below", "networks", "pool", "prefix", "rank", "route")
+    __slots__ = ("below", "host_header", "networks", "pool", "prefix", "rank", "route")
 
     def __init__(self, route: Route, pool: Pool) -> None:
         self.route = route
         self.pool = pool
+        self.host_header = b""
         self.prefix = place_of(route)[1]
         self.below = self.prefix + "/"
         self.rank = rank_of(route)

@@ -10,7 +10,8 @@ from twisted.internet.error import ConnectionDone, ConnectionLost, ConnectionRef
 from twisted.internet.interfaces import IAddress, IProtocol
 from twisted.python.failure import Failure
 
-from relay.config.proxy import Policy, Route
+from relay.config.proxy import Policy, Pool, Route
+from relay.config.tunnels import Tunnels
 from relay.errors import Full
 from relay.http.message import HttpPeer
 from relay.nat.proxy.connectors import TUNNEL, DynamicBackend
@@ -33,7 +34,7 @@ class HttpIngress:
 
     port = 0
 
-    def __init__(self, name: TunnelEndpoint, proxy: Proxy, base: str, soon: Soon) -> None:
+    def __init__(self, name: TunnelEndpoint, proxy: Proxy, base: str, soon: Soon, config: Tunnels) -> None:
         wanted = name.wanted
         self.url = base.format(wanted.host) + wanted.path
         self._name = name
@@ -42,6 +43,10 @@ class HttpIngress:
         self._route = Route(
             host=wanted.host, path=wanted.path or "/", pool=TUNNEL + wanted.name, allow=wanted.allow, deny=wanted.deny
         )
+        self._limits = Pool(
+            name=self._route.pool, body_bytes_max=config.body_bytes_max, answer_s=config.answer_s,
+            silence_s=config.silence_s,
+        )  # fmt: skip
         self._ways: dict[Tunnel, DynamicBackend] = {}
         self._offer()
 
@@ -71,7 +76,8 @@ class HttpIngress:
 
     def _offer(self) -> None:
         wanted = self._name.wanted
-        self._proxy.offer(wanted.name, list(self._ways.values()), self._route, POLICIES[wanted.balance])
+        backends, policy = list(self._ways.values()), POLICIES[wanted.balance]
+        self._proxy.offer(wanted.name, backends, self._route, policy, self._limits, wanted.host_header)
 
 
 class _Opener:

@@ -36,6 +36,7 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         target: The destination, which is shown to operators.
         announced: Whether the client passes source addresses to its service, in which case external clients
             cannot share streams.
+        host_header: The ``Host`` header that the service of an HTTP tunnel gets, or '' for the public host.
     """
 
     kind: Kind
@@ -50,6 +51,7 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     bytes_per_s_max: Annotated[int, Meta(ge=0, lt=2**53)] = 0
     target: Short = ""
     announced: bool = False
+    host_header: Annotated[str, Meta(max_length=255, pattern=r"^[A-Za-z0-9._:\[\]-]*\Z")] = ""
 
 
 class TunnelGrant(msgspec.Struct, frozen=True, omit_defaults=True):

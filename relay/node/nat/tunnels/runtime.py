@@ -121,7 +121,7 @@ class TunnelRuntime:
         from relay.nat.tunnels.http_ingress import HttpIngress  # loads the proxy
 
         base = _base(self._node.config)
-        return HttpIngress(name, self._node[ProxyService].proxy, base, at_turn_end(self._node.reactor))
+        return HttpIngress(name, self._node[ProxyService].proxy, base, at_turn_end(self._node.reactor), self._config())
 
 
 def _base(config: Config) -> str:
