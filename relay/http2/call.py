@@ -49,8 +49,9 @@ class GrpcCall(TimerEntry):
     """The transport of one gRPC call. Its timer enforces the client's deadline and the receiver's read timeout."""
 
     __slots__ = (
-        "_connection", "_held", "_paused", "_producer", "_producer_paused", "begun", "bufferSize", "ended", "ending",
-        "lasting", "moved", "number", "over", "receiver", "request", "timeout_s", "unread", "waiting",
+        "_connection", "_held", "_paused", "_producer", "_producer_paused", "_started_at", "begun", "bufferSize",
+        "ended", "ending", "lasting", "moved", "number", "over", "receiver", "request", "timeout_s", "unread",
+        "waiting",
     )  # fmt: skip
 
     def __init__(self, connection: Http2Connection, number: int, request: Request) -> None:
@@ -68,6 +69,7 @@ class GrpcCall(TimerEntry):
         receiver enforces its own limits, and its ``heard`` method is called when the client answers a ping.
         """
         self.ending: Trailers | None = None
+        """The trailers, once they are known. If they are empty, the response ends without any."""
         self.over = False
         self.ended = False
         """Whether the client has finished sending."""
@@ -76,6 +78,7 @@ class GrpcCall(TimerEntry):
         self.bufferSize = BUFFER_BYTES
         self.timeout_s: float | None = None
         """The client's deadline, from ``grpc-timeout``."""
+        self._started_at = connection.wheel.clock.seconds()
         self._held: list[bytes] = []
         self._paused = False
         self._producer: Any = None
@@ -121,11 +124,13 @@ class GrpcCall(TimerEntry):
         self._producer = producer
 
     def within(self, seconds: float | None) -> None:
-        """Set the call's timer to ``seconds`` or to the client's timeout, whichever is shorter.
+        """Set the call's timer to ``seconds`` or to the client's deadline, whichever is sooner.
 
-        If ``seconds`` is None, only the client's timeout applies.
+        If ``seconds`` is None, only the client's deadline applies.
         """
-        limits = [each for each in (seconds, self.timeout_s) if each is not None]
+        elapsed_s = self._connection.wheel.clock.seconds() - self._started_at
+        left_s = None if self.timeout_s is None else max(0.0, self.timeout_s - elapsed_s)
+        limits = [each for each in (seconds, left_s) if each is not None]
         if limits:
             self._connection.wheel.add(self, min(limits))
         else:

@@ -17,10 +17,11 @@ from typing import Any, Final
 from h2 import events
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
-from h2.exceptions import ProtocolError
+from h2.exceptions import ProtocolError, StreamClosedError
 from hyperframe.frame import GoAwayFrame
 from twisted.internet.error import ConnectionDone
 from twisted.internet.interfaces import IProtocol
+from twisted.internet.protocol import Protocol
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -30,7 +31,8 @@ from relay.http.message import HeadCache, Headers, HttpPeer, Request
 from relay.http2 import status
 from relay.http2.call import GrpcCall, timeout_s
 from relay.http2.flow_control import SendScheduler
-from relay.http2.h2_tuning import WINDOW_BYTES, FrameSizeGuard, Http2Options, machine
+from relay.http2.h2_tuning import WINDOW_BYTES, FrameSizeGuard, Http2Options, machine, start
+from relay.http2.methods import BODY_S
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 log = Logger(namespace="relay.protocols.http2")
@@ -109,7 +111,7 @@ class Http2Connection(TimerEntry):
     def reset(self, call: GrpcCall, code: int) -> None:
         """End ``call`` at once."""
         if not self._closing:
-            self._h2.reset_stream(call.number, code)
+            self._reset_stream(call.number, code)
         self._forget(call)
         call.lost()
         self._flush()
@@ -129,10 +131,15 @@ class Http2Connection(TimerEntry):
 
     # --- inside ---------------------------------------------------------------------------------------------------
 
+    def _reset_stream(self, number: int, code: int) -> None:
+        """Reset a stream, unless a frame later in the batch that is being handled has already closed it."""
+        with suppress(StreamClosedError):
+            self._h2.reset_stream(number, code)
+
     def _response_complete(self, call: GrpcCall) -> None:
         """Finish a call whose response is complete. If the client is still sending, tell it to stop."""
         if not call.ended:
-            self._h2.reset_stream(call.number, ErrorCodes.NO_ERROR)
+            self._reset_stream(call.number, ErrorCodes.NO_ERROR)
         self._forget(call)
         call.lost(clean=True)
 
@@ -176,34 +183,48 @@ class Http2Connection(TimerEntry):
         that stream's earlier events are being handled.
         """
         ended: set[int] = set()
+        reset: list[GrpcCall] = []
+        goaway = False
         for event in found:
             if type(event) is events.StreamReset:
                 ended.add(event.stream_id)
                 self._flow.idle_frames += 1
                 if (call := self._calls.get(event.stream_id)) is not None:
                     self._forget(call)
-                    call.lost(clean=True)
+                    call.over = True  # The end of one call may make the node write to another.
+                    reset.append(call)
             elif type(event) is events.ConnectionTerminated:
-                self._close()
-                return
+                goaway = True
+                if event.error_code != ErrorCodes.NO_ERROR:
+                    self._close()
+        for call in reset:
+            call.lost(clean=True)
+        if self._closing:
+            return
         for event in found:
             handle = self._HANDLERS.get(type(event))
             if handle is None:
                 self._flow.idle_frames += 1
             elif not ended or getattr(event, "stream_id", 0) not in ended or type(event) is events.DataReceived:
                 handle(self, event)
+        # A GOAWAY without an error only announces that no more calls follow (RFC 9113 section 6.8).
+        if goaway:
+            self._leaving = True
+            if not self._calls:
+                self._close()
 
     def _begin(self, event: events.RequestReceived) -> None:
-        if self._leaving:
-            self._h2.reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)
+        if self._leaving or len(self._calls) >= self._options.calls_max:
+            self._flow.idle_frames += 1
+            self._reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)
             return
         request = _request(event.headers, self._client, self._known)
         self._known = request.known
         call = GrpcCall(self, event.stream_id, request)
         self._calls[call.number] = call
         if not (request.get(b"content-type") or b"").startswith(GRPC) or request.method != "POST":
-            _reject_non_grpc(self._h2, call.number)
-            self._response_complete(call)
+            call.receiver = _NotGrpc(self, self._h2, call)
+            call.within(BODY_S)
             return
         try:
             timeout = request.get(TIMEOUT)
@@ -263,7 +284,7 @@ class Http2Connection(TimerEntry):
     def connectionMade(self) -> None:
         """Send the server's settings and start the periodic check."""
         self._transport.registerProducer(self._flow, True)
-        self._h2.initiate_connection()
+        start(self._h2)
         if self._options.calls_max > 1:
             self._h2.increment_flow_control_window((self._options.calls_max - 1) * WINDOW_BYTES)
         self._flush()
@@ -340,11 +361,22 @@ class Http2Connection(TimerEntry):
         self.wheel.add(self, CHECK_INTERVAL_S)
 
 
-def _reject_non_grpc(engine: H2Connection, number: int) -> None:
-    """Reject a request that is not gRPC, with a hint to use HTTP/1.1."""
-    sentence = b"HTTP/2 is for gRPC here; for pages and the HTTP API use HTTP/1.1\n"
-    engine.send_headers(number, [(b":status", b"415"), (b"content-type", b"text/plain; charset=utf-8")])
-    engine.send_data(number, sentence, end_stream=True)
+class _NotGrpc(Protocol):
+    """Discards a request that is not gRPC, and then rejects it with a hint to use HTTP/1.1."""
+
+    def __init__(self, connection: Http2Connection, engine: H2Connection, call: GrpcCall) -> None:
+        self._connection = connection
+        self._engine = engine
+        self._call = call
+
+    def readConnectionLost(self) -> None:
+        """Send the response. Its body is subject to flow control like that of any call."""
+        call = self._call
+        self._engine.send_headers(call.number, [(b":status", b"415"), (b"content-type", b"text/plain; charset=utf-8")])
+        if call.request.method != "HEAD":
+            call.waiting += b"HTTP/2 is for gRPC here; for pages and the HTTP API use HTTP/1.1\n"
+        call.receiver, call.begun, call.ending = None, True, []
+        self._connection.pump(call)
 
 
 def _request(headers: Headers, client: HttpPeer, known: HeadCache | None) -> Request:

@@ -68,7 +68,10 @@ class SendScheduler:
             call.moved = True
             self.useful()
         if ending is not None:
-            engine.send_headers(number, ending, end_stream=True)
+            if ending:
+                engine.send_headers(number, ending, end_stream=True)
+            else:
+                engine.end_stream(number)
             self._ended(call)
         else:
             self.waiting.pop(call, None)

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final
 
 import msgspec
 from h2.config import H2Configuration
 from h2.connection import H2Connection
+from h2.events import ConnectionTerminated
 from h2.exceptions import FrameTooLargeError
 from h2.settings import SettingCodes, Settings
 from hpack import Decoder, Encoder
-from hyperframe.frame import FRAMES
+from hyperframe.frame import FRAMES, GoAwayFrame
 
 from relay.http2.call import HEAD, WELL
 
@@ -115,6 +117,22 @@ _KNOWN: Final = {
 }
 
 
+def _receive_goaway(frame: GoAwayFrame) -> tuple[list[Any], list[Any]]:
+    """Report a GOAWAY frame. h2's own handler would discard the pending output and refuse to send any more."""
+    event = ConnectionTerminated()
+    event.error_code = frame.error_code
+    return [], [event]
+
+
+def start(engine: H2Connection) -> None:
+    """Send the settings, and leave it to the caller to enforce the advertised number of concurrent streams.
+
+    h2 would close the connection because of one stream too many, which a client may open before the settings arrive.
+    """
+    engine.initiate_connection()
+    engine.local_settings._settings[SettingCodes.MAX_CONCURRENT_STREAMS] = deque([2**31])
+
+
 def machine(options: Http2Options) -> H2Connection:
     """Create an h2 connection with the limits that are advertised to the client."""
     config = H2Configuration(
@@ -132,6 +150,7 @@ def machine(options: Http2Options) -> H2Connection:
     # hyperframe may parse frame types that h2 has no handler for, such as ORIGIN. RFC 9113 says to ignore those.
     for frame_type in FRAMES.values():
         made._frame_dispatch_table.setdefault(frame_type, made._receive_unknown_frame)
+    made._frame_dispatch_table[GoAwayFrame] = _receive_goaway
     made.encoder = StaticHeaderEncoder()
     # The setting only advertises the header size limit; the decoder enforces it.
     made.decoder = CachingHeaderDecoder(config, options.headers_bytes_max)

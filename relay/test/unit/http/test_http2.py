@@ -14,6 +14,7 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes
+from hyperframe.frame import GoAwayFrame
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
@@ -267,14 +268,54 @@ class Http2Tests(SynchronousTestCase):
         self.transport.lose()
         self.assertEqual((self.cancelled, self.ends), (3, 1))
 
-    def test_client_goaway_ends_its_calls(self):
-        """A client that says it is about to close ends all of its calls."""
+    def test_client_goaway_lets_its_calls_finish(self):
+        answer = self.ask("/each", framed(b"a"), end=False)
+        self.transport.feed(GoAwayFrame(0).serialize())
+        self.client.send_data(1, framed(b"b"), end_stream=True)
+        self.exchange()
+        self.assertEqual((answer.messages, answer.status, self.transport.ended), ([b"A", b"B"], 0, ""))
+        self.pass_time(0.1)
+        self.assertEqual(self.ends, 1)
+
+    def test_client_goaway_with_an_error_ends_its_calls(self):
         self.ask("/never")
-        self.client.close_connection()
-        self.transport.feed(self.client.data_to_send())
-        self.assertEqual(self.transport.ended, "lost")
+        self.transport.feed(GoAwayFrame(0, error_code=ErrorCodes.INTERNAL_ERROR).serialize())
         self.transport.settle()
         self.assertEqual((self.cancelled, self.ends), (1, 1))
+
+    def test_call_rejected_in_one_read_does_not_affect_others(self):
+        other = self.ask("/each", framed(b"a"), end=False)
+        for path, more, data in (
+            ("/unknown", [], framed(b"x")), ("/echo", [("grpc-timeout", "soon")], framed(b"x")),
+            ("/echo", [], PREFIX.pack(1, 1) + b"x"),
+        ):  # fmt: skip
+            number = self.client.get_next_available_stream_id()
+            answer = self.answers[number] = Answer()
+            self.client.send_headers(number, [(":path", path), *HEAD, *more])
+            self.client.send_data(number, data, end_stream=True)
+            self.exchange()
+            self.assertNotEqual(answer.status, status.OK)
+        self.assertEqual((self.gone, other.ended), (None, False))
+
+    def test_response_to_other_requests_obeys_flow_control(self):
+        self.open(manual=True)
+        self.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1})
+        self.exchange()
+        answer = self.answers[1] = Answer()
+        self.client.send_headers(1, [(":method", "GET"), (":path", "/"), *HEAD[1:3]], end_stream=True)
+        self.exchange()
+        self.assertEqual((answer.data, answer.ended), (b"H", False))
+        self.client.increment_flow_control_window(1000, 1)
+        self.exchange()
+        self.assertEqual((answer.data[-9:], answer.ended, self.gone), (b"HTTP/1.1\n", True, None))
+
+    def test_deadline_includes_the_time_to_receive_the_request(self):
+        answer = self.ask("/never", end=False, grpc_timeout="1S")
+        self.pass_time(0.6)
+        self.client.end_stream(1)
+        self.exchange()
+        self.pass_time(0.4)
+        self.assertEqual(answer.status, status.DEADLINE_EXCEEDED)
 
     def test_stopped_listener_finishes_calls_in_flight(self):
         """A listener that was stopped: calls under way are answered, further ones refused, then it is closed."""
@@ -354,14 +395,13 @@ class Http2Tests(SynchronousTestCase):
     # --- limits -------------------------------------------------------------------------------------------------------
 
     def test_calls_max(self):
-        """The client is told how many calls it may have; one that does not care is disconnected."""
+        """The client is told how many calls it may have; further calls are refused."""
         self.open(calls_max=2)
         self.assertEqual(self.client.remote_settings.max_concurrent_streams, 2)
         for _ in range(2):
             self.ask("/never")
         self.client.remote_settings = type(self.client.remote_settings)(client=False)
-        self.ask("/never")
-        self.assertEqual(self.transport.ended, "lost")
+        self.assertEqual((self.ask("/never").reset, self.transport.ended), (ErrorCodes.REFUSED_STREAM, ""))
         self.open(calls_max=1)
         self.assertEqual(self.ask("/echo", framed(bytes(BYTES_MAX))).status, 0)
 
