@@ -33,6 +33,7 @@ from relay.admin.schema.base import Operation, Reply
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.messages import CALL, PUBLISH
 from relay.http.message import JSON, NO_STORE, Handler, HttpError, Request, Response, RouteLimits
+from relay.http.query import known_parameters
 from relay.http.site import Route
 from relay.http.sse import ServerSentEvent, events
 from relay.http.static_memory import file
@@ -95,9 +96,11 @@ class RestApi:
 
     def _from_query(self, operation: Operation[Any, Any], request: Request) -> Answering:
         """Handle a GET whose query string holds the request."""
-        return self._answer(
-            operation, request, lambda _: msgspec.convert(_parameters(request.query), operation.request, strict=False)
-        )
+
+        def read(data: bytes) -> Any:
+            return msgspec.convert(_parameters(request.query, operation.request), operation.request, strict=False)
+
+        return self._answer(operation, request, read)
 
     def _short(self, operation: Operation[Any, Any], request: Request) -> Answering:
         """Handle a short form, where the path names the target and the body is the message."""
@@ -107,7 +110,7 @@ class RestApi:
             codec = _codec(request.media_type, data)
             if not request.query:
                 return operation.request(**{path_field: request.rest, "data": data, "codec": codec})
-            fields = _parameters(request.query)
+            fields = _parameters(request.query, operation.request)
             taken = {path_field, "data", "codec", "text", "body"} & fields.keys()
             if taken:
                 raise HttpError(
@@ -190,12 +193,13 @@ def _read(decoder: msgspec.json.Decoder[Any], data: bytes) -> Any:
         return msgspec.convert(whole(msgspec.json.decode(data)), decoder.type)
 
 
-def _parameters(query: str) -> dict[str, str]:
-    """Parse a query string into request fields. Raise ``HttpError`` if it is malformed."""
+def _parameters(query: str, request_type: type[msgspec.Struct]) -> dict[str, str]:
+    """Parse a query string into fields of ``request_type``. Raise ``HttpError`` if it is malformed."""
     try:
         pairs = parse_qsl(query, keep_blank_values=True, errors="strict", max_num_fields=PARAMETERS_MAX)
     except ValueError as error:
         raise HttpError(400, f"the query cannot be read: {error}") from None
+    pairs = known_parameters(pairs, (*request_type.__struct_encode_fields__, TICKET))
     found = dict(pairs)
     if len(found) < len(pairs):
         raise HttpError(400, "the query repeats a field")

@@ -31,6 +31,8 @@ EVENTS: Final = "events"
 LINES: Final = "lines"
 POLL: Final = "poll"
 NDJSON: Final = b"application/x-ndjson"
+HELD_BYTES_MAX: Final = 1_048_576
+"""Once this much is waiting for the last subscription to be answered, the response starts anyway."""
 
 Refusal = Callable[[errors.RelayError], Response]
 """Converts an error to an HTTP response."""
@@ -139,11 +141,11 @@ class SseFormat:
         return encode(ServerSentEvent(msgspec.json.encode(about).decode(), name=name, retry_ms=back_ms or None))
 
     def begin(self, place: str) -> bytes:
-        """Return the first bytes of the stream, which make browsers fire their "open" event.
+        """Return the event that sets the starting position, or a comment if there is none.
 
-        These bytes set the last event ID without delivering a message.
+        The event has data because event-source-polyfill and others ignore the ID of an event without any.
         """
-        return b"id: %b\n\n" % place.encode() if place else BEAT
+        return self.placed(place, self.notice("position", {"id": place})) if place else BEAT
 
 
 class JsonLinesFormat:
@@ -166,7 +168,7 @@ class JsonLinesFormat:
         return msgspec.json.encode({"event": name, **about}) + b"\n"
 
     def begin(self, place: str) -> bytes:
-        """Return the first line, which has the starting position if there is one."""
+        """Return the line that has the starting position, or an empty line if there is none."""
         return self.notice("position", {"id": place}) if place else self.beat
 
 
@@ -177,7 +179,11 @@ class EventStreamProtocol(HttpStreamProtocol):
     """The session of one ``/events`` client.
 
     The response starts only after the core has answered every subscription, so that a denied channel becomes an HTTP
-    error. A ping sent after the subscriptions marks that point.
+    error. Events that arrive earlier are buffered, because an ID must have a position for every channel. A ping sent
+    after the subscriptions shows that the core has seen all of them, but a store may answer later than that.
+
+    A position advances only with the event that it covers, and passes a gap only after the ``gap`` event. The client
+    can therefore resume from the last ID that it has, wherever the connection breaks.
 
     Args:
         start: The response headers, or empty for a long poll.
@@ -208,7 +214,16 @@ class EventStreamProtocol(HttpStreamProtocol):
             name: "" if since is None else f"{since.offset}-{since.epoch}"
             for name, since in zip(request.channels, request.since, strict=True)
         }
-        self._held: list[bytes] | None = []
+        self._unanswered = set(request.channels)
+        self._ponged = False
+        self._gaps: list[str] = []
+        self._held: list[EncodedEvent] | None = []
+        self._held_bytes = 0
+        self._answered_places = dict(self._places)
+        """The positions that take effect when the response starts."""
+        patterns = [each for each in request.channels if names.is_pattern(each)]
+        self._overlapped = {name for name in request.channels if any(names.matches(each, name) for each in patterns)}
+        """The channels whose live events can overtake their history, because a pattern also delivers them."""
         self.error: errors.RelayError | None = None
         """The error that prevented the stream from starting."""
 
@@ -232,20 +247,26 @@ class EventStreamProtocol(HttpStreamProtocol):
         assert isinstance(shared, EncodedEvent)
         message = shared.message
         kind = message.kind
-        # Fast path: a publication. Those with a history position are never dropped for a slow client.
-        if kind == kinds.EVENT and shared.place and message.name in self._places:
-            self._places[message.name] = shared.place
-            self._write(self._form.placed(self.place, self._framed(shared)))
-        elif shared.data:
-            self._write(self._framed(shared), key, flags)
+        if shared.data:
+            if self._held is not None:
+                self._held.append(shared)
+                self._held_bytes += len(shared.data)
+                self._begin()
+            elif self._tracks(shared):
+                self.line.write(self._placed(shared))  # never dropped for a slow client
+            else:
+                self.line.write(self._framed(shared), b"", key, flags)
         elif kind == kinds.PONG:
+            self._ponged = True
             self._begin()
         elif kind == kinds.PING:
             self.line.ping()
         elif kind == kinds.REPLY:
             self._joined(message)
         elif kind == kinds.ERROR and message.seq:
-            self._refused(self._request.channels[message.seq - 1], error_of(message))
+            name = self._request.channels[message.seq - 1]
+            self._refused(name, error_of(message))
+            self._answered(name)
         elif kind == kinds.UNSUBSCRIBE:
             self._refused(message.name, error_of(message))
         elif kind == kinds.GOODBYE:
@@ -269,36 +290,72 @@ class EventStreamProtocol(HttpStreamProtocol):
             frame = shared.frames[number] = shared.frame(number)
         return frame
 
-    def _write(self, data: bytes, key: str | None = None, flags: int = 0) -> None:
-        if self._held is None:
-            self.line.write(data, b"", key, flags)
+    def _tracks(self, shared: EncodedEvent) -> bool:
+        """Return whether the event ID has a position for this message's channel."""
+        return bool(shared.place) and shared.message.name in self._places
+
+    def _placed(self, shared: EncodedEvent) -> bytes:
+        """Advance the position past an event that is in a history, and return the event with its ID."""
+        message, event = shared.message, self._framed(shared)
+        name = message.name
+        if name in self._unanswered:
+            return event
+        gap = b""
+        text, _, epoch = self._places[name].partition("-")
+        offset, new = int(text or 0), message.get(kinds.OFFSET)
+        if message.flags & kinds.RETAINED:
+            advances = False  # A retained message repeats an earlier publication.
+        elif epoch == message.get(kinds.EPOCH, "") or (not offset and epoch[:1] in ("", "-")):
+            # An empty channel has a provisional epoch, and gets its real one with its first publication.
+            advances = new == offset + 1 or (new > offset and name not in self._overlapped)
         else:
-            self._held.append(data)
+            advances, gap = True, self._form.notice("gap", {"channel": name})
+        if advances:
+            self._places[name] = shared.place
+        return gap + (event if self._unanswered else self._form.placed(self.place, event))
 
     def _notice(self, name: str, back_ms: int = 0, **about: object) -> None:
-        self._write(self._form.notice(name, about, back_ms))
+        self.line.write(self._form.notice(name, about, back_ms))
 
     def _joined(self, message: Message) -> None:
         """Record the position from a subscribe reply, and report a gap if recovery failed."""
         at = message.seq - 1
         name = self._request.channels[at]
         reply = read(message, Subscribed)
-        self._places[name] = "" if reply.offset is None else f"{reply.offset}-{reply.epoch}"
+        places = self._places if self._held is None else self._answered_places
+        places[name] = "" if reply.offset is None else f"{reply.offset}-{reply.epoch}"
         if reply.recovered is False and self._request.since[at] is not None:
-            self._notice("gap", channel=name)
+            if self._held is None:
+                self._notice("gap", channel=name)
+            else:
+                self._gaps.append(name)
+        self._answered(name)
+
+    def _answered(self, name: str) -> None:
+        """Note that a subscription was answered. After the last one, the client can be given its position."""
+        self._unanswered.discard(name)
+        if self._held is not None:
+            self._begin()
+        elif not self._unanswered and self._start:
+            self.line.write(self._form.begin(self.place))
 
     def _begin(self) -> None:
-        """Start the response now that all subscriptions are answered, or close if one of them failed."""
-        if self._held is None:
+        """Start the response if all subscriptions are answered, or close if one of them failed."""
+        if self._held is None or not self._ponged:
             return
         if self.error is not None:
+            self._ponged = False  # Close only once.
             self.line.leave()
             return
-        held, self._held = self._held, None
+        if self._unanswered and self._held_bytes <= HELD_BYTES_MAX:
+            return
+        held, self._held, self._places = self._held, None, self._answered_places
+        parts = [self._start, *(self._form.notice("gap", {"channel": name}) for name in self._gaps)]
         if self._start:
-            held.insert(0, self._start + self._form.begin(self.place))
-        if held:
-            self.line.write(b"".join(held))
+            parts.append(self._form.begin("" if self._unanswered else self.place))
+        parts += [self._placed(each) if self._tracks(each) else self._framed(each) for each in held]
+        if any(parts):
+            self.line.write(b"".join(parts))
         for name in self._request.channels:
             if not names.is_pattern(name):
                 self.ready[name] = self._form.number  # events with a history position still go through ``send``

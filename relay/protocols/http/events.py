@@ -13,7 +13,7 @@ are sent first, and a ``gap`` event reports that some are no longer stored.
 
 from __future__ import annotations
 
-import difflib
+import re
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final
@@ -24,6 +24,7 @@ import msgspec
 from relay.core.identity import Identity
 from relay.errors import RelayError
 from relay.http.message import JSON, NO_STORE, Headers, HttpError, Request, Response, RouteLimits
+from relay.http.query import known_parameters
 from relay.http.site import Route
 from relay.protocols.http.event_stream import (
     EVENTS,
@@ -40,10 +41,14 @@ from relay.wire.handshake import EPOCH_MAX, WHOLE_MAX, Position
 
 PATH: Final = "/events"
 FIELDS: Final = ("channel", "format", "last", "retained", "since", "subscription_token", "ticket", "wait_s")
+POLYFILL_IDS: Final = ("lastEventId", "evs_last_event_id")
+"""The parameters in which EventSource polyfills send the last event ID, because they cannot always set a header."""
 REPEATED: Final = ("channel", "subscription_token")
 FIELDS_MAX: Final = 1000
 LAST_ID: Final = b"last-event-id"
 TRUE: Final = ("", "1", "true", "yes")
+EPOCH: Final = re.compile(r'[^\x00-\x1f"\\]*')
+"""What an epoch in an event ID may consist of. It can be sent back to the client, in a line or a JSON string."""
 FALSE: Final = ("0", "false", "no")
 
 Identify = Callable[[Request], Identity | str | Awaitable[Identity | str]]
@@ -113,13 +118,11 @@ def parse_request(request: Request, channels_max: int, wait_s_max: float) -> Eve
         pairs = parse_qsl(request.query, keep_blank_values=True, errors="strict", max_num_fields=FIELDS_MAX)
     except ValueError as error:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the query cannot be read: {error}") from None
+    added_ids = [value for name, value in pairs if name in POLYFILL_IDS and value]
+    pairs = known_parameters([each for each in pairs if each[0] not in POLYFILL_IDS], FIELDS)
     channels = tuple(dict.fromkeys(value for name, value in pairs if name == "channel"))
     others = [(name, value) for name, value in pairs if name not in REPEATED]
     params = dict(others)
-    for name in params:
-        if name not in FIELDS:
-            close = difflib.get_close_matches(name, FIELDS, 1)
-            raise _invalid(f"{name} is not a known parameter; " + (f"did you mean {close[0]}?" if close else _fields()))
     if len(params) < len(others):
         raise _invalid("only channel and subscription_token may be given more than once")
     if not channels:
@@ -132,7 +135,7 @@ def parse_request(request: Request, channels_max: int, wait_s_max: float) -> Eve
     form = params.get("format") or (LINES if NDJSON in request.all(b"accept") else EVENTS)
     if form not in (EVENTS, LINES, POLL):
         raise _invalid(f"format must be events, lines or poll, not {form!r}")
-    last_id = request.all(LAST_ID).decode("latin-1") or params.get("since", "")
+    last_id = request.all(LAST_ID).decode("latin-1") or (added_ids[-1] if added_ids else params.get("since", ""))
     retained = params.get("retained", "0").lower()
     if retained not in (*TRUE, *FALSE):
         raise _invalid(f"retained must be true or false, not {retained!r}")
@@ -148,9 +151,10 @@ def places(last_id: str, count: int) -> tuple[Position | None, ...]:
     found: list[Position | None] = []
     for word in last_id.split(",")[: count + 1] if last_id else ():
         offset, dash, epoch = word.strip().partition("-")
+        valid = offset.isdecimal() and dash and len(offset) < 17 and len(epoch) <= EPOCH_MAX and EPOCH.fullmatch(epoch)
         if not word.strip():
             found.append(None)
-        elif offset.isdecimal() and dash and len(offset) < 17 and int(offset) <= WHOLE_MAX and len(epoch) <= EPOCH_MAX:
+        elif valid and int(offset) <= WHOLE_MAX:
             found.append(Position(int(offset), epoch))
         else:
             raise _invalid(f"{word!r} is not a valid event id, such as 17-9f3a; omit it to start afresh")
@@ -167,10 +171,6 @@ def _number(name: str, text: str) -> float:
     if not 0 <= number <= WHOLE_MAX:
         raise _invalid(f"{name} must be a non-negative number, not {text!r}")
     return number
-
-
-def _fields() -> str:
-    return f"expected one of {', '.join(FIELDS)}"
 
 
 def _invalid(sentence: str) -> HttpError:

@@ -235,6 +235,7 @@ class MistakeTests(ApiCase):
         self.problem(422, "publish/a?tll_ms=5", b"x")
         self.problem(400, "publish/a?ttl_ms=5&ttl_ms=6", b"x")
         self.problem(422, "publish/a?text=b", b"x")
+        self.assertEqual(self.json("publish/a?_=1&_=2&utm_source=x", b"x"), {"reached": 0})
 
     def test_too_large(self):
         """A body over ``api.request_bytes_max``, and a message over what clients may send."""

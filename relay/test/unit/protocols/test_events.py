@@ -76,9 +76,9 @@ class ServerSentEvents(SynchronousTestCase):
         ann.send(kinds.PUBLISH, "kept.a", 1)
         listener = self.node.ask("?channel=kept.a")
         first = listener.heard()
-        self.assertTrue(first.startswith(b"id: 1-") and first.endswith(b"\n\n") and b"data" not in first, first)
+        self.assertEqual(first, b'id: 1-e1\nevent: position\ndata: {"id":"1-e1"}\n\n')
         ann.send(kinds.PUBLISH, "kept.a", 2)
-        back = self.node.ask("?channel=kept.a", Last_Event_ID=first[4:-2].decode())
+        back = self.node.ask("?channel=kept.a", Last_Event_ID="1-e1")
         self.assertEqual([data["body"] for _, _, data in back.events()], [2])
 
     def test_gap_is_reported_before_new_events(self) -> None:
@@ -254,7 +254,7 @@ class Requests(SynchronousTestCase):
         many = "?" + "&".join(f"channel=news.{number}" for number in range(51))
         for query, status, word in (
             ("", 422, "channel is required"), ("?chanel=a", 422, "did you mean channel"),
-            ("?channel=a&x=1", 422, "expected one of"), ("?channel=news.a&format=xml", 422, "events, lines or poll"),
+            ("?channel=a&sinse=1", 422, "mean since"), ("?channel=news.a&format=xml", 422, "events, lines or poll"),
             ("?channel=news.a&last=x", 422, "non-negative number"),
             ("?channel=news.a&last=nan", 422, "non-negative number"),
             ("?channel=news.a&since=x", 422, "17-9f3a"), ("?channel=news.a&since=1-a,2-b", 422, "more channels"),
