@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 class TokenIndex:
     """Finds sessions by token, and closes sessions whose credentials expire. There is one per node.
 
-    A client is asked to refresh its credentials ``auth.expiry_warning_s`` before they expire.
+    A client is asked to refresh its credentials ``auth.expiry_warning_s`` before they expire, but not before half of
+    their remaining lifetime has passed. A client with short-lived tokens would otherwise refresh them in a busy loop.
     """
 
     def __init__(self, hub: Hub) -> None:
@@ -44,7 +45,7 @@ class TokenIndex:
             self._tokens.setdefault((identity.realm, identity.token_id), {})[session] = None
         if identity.owner != identity.user:
             self._rebound.setdefault((identity.realm, identity.owner), {})[session] = None
-        self._start_timer(session)
+        self._start_timer(session, paced=True)
 
     def unwatch(self, session: Session) -> None:
         """Stop tracking a session. Call this before its identity changes, and when it ends."""
@@ -67,13 +68,18 @@ class TokenIndex:
             if session.stored is not None:
                 session.stored.names_changed()
 
-    def _start_timer(self, session: Session, left_s_min: float = 0.0) -> None:
-        """Schedule the refresh request and the expiry, leaving the client at least ``left_s_min`` seconds."""
+    def _start_timer(self, session: Session, left_s_min: float = 0.0, paced: bool = False) -> None:
+        """Schedule the refresh request and the expiry, leaving the client at least ``left_s_min`` seconds.
+
+        With ``paced``, the request waits for at least half of the remaining time.
+        """
         expires_at = session.identity.expires_at
         if expires_at is None:
             return
         left_s = max(expires_at - self._hub.clock_watch.now(), left_s_min)
         warning_s = self._hub.config.auth.expiry_warning_s
+        if paced:
+            warning_s = min(warning_s, left_s / 2)
         if left_s > warning_s:
             session.expiry = self._hub.wheel.after(left_s - warning_s, lambda: self._warn(session, warning_s))
         else:

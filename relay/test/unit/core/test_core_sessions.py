@@ -400,6 +400,17 @@ class Identities(SynchronousTestCase):
         self.assertEqual(guest.goodbye().reason, kinds.EXPIRED)
         self.assertEqual(len(core.hub.sessions), 0)
 
+    def test_short_lived_tokens_are_refreshed_at_half_of_their_lifetime(self):
+        core = Core()
+        core.identify = lambda hello, peer: self.identity("ann", expires_at=core.hub.wall() + 10)
+        guest = core.guest("", heartbeat_ms=10_000_000)
+        for _ in range(2):
+            core.pass_time(4.5)
+            self.assertEqual(guest.take(kinds.REFRESH), [])
+            core.pass_time(1)
+            self.assertEqual(len(guest.take(kinds.REFRESH)), 1)
+            guest.send(kinds.REFRESH, "", {"token": "new"})
+
     def test_server_side_subscriptions(self):
         """Channels of the token and of the rules are joined by the server, and named in the welcome."""
         core = Core(Config(channels=(ChannelRule(pattern="staff", subscribe_for=("ann",)),)))
