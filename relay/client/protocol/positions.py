@@ -144,7 +144,7 @@ class Positions:
                 cursor.held.clear()
                 cursor.again = True  # The discarded events will be fetched later.
             cursor.held.append(message)
-        elif epoch != cursor.epoch and (cursor.offset or not cursor.epoch.startswith("-")):
+        elif epoch != cursor.epoch and not _was_empty(cursor):
             self._report_recovery(cursor, False)  # The epoch changed, so the old history is lost.
             cursor.epoch, cursor.offset = epoch, offset
             self._deliver(message)
@@ -196,7 +196,8 @@ class Positions:
             if cursor.away:
                 self._report_recovery(cursor, bool(subscribed.recovered))
             cursor.epoch, cursor.offset, cursor.heard_at = subscribed.epoch, subscribed.offset, now
-        elif cursor.partial and cursor.epoch == subscribed.epoch and not cursor.filling:
+        elif cursor.partial and not cursor.filling and (cursor.epoch == subscribed.epoch or _was_empty(cursor)):
+            cursor.epoch = subscribed.epoch
             cursor.offset = max(cursor.offset, subscribed.offset)  # Earlier events were filtered out deliberately.
         cursor.partial = is_part(sent)
 
@@ -233,7 +234,7 @@ class Positions:
         """Deliver a page of history, and return whether to fetch the next one."""
         found = [page[offset] for offset in sorted(page) if offset > cursor.offset]
         # A previously empty channel got its real epoch with its first publication.
-        begun = cursor.offset == 0 and cursor.epoch.startswith("-") and bool(found) and found[0].get(kinds.OFFSET) == 1
+        begun = _was_empty(cursor) and bool(found) and found[0].get(kinds.OFFSET) == 1
         trimmed = end.last > cursor.offset and end.first > cursor.offset + 1
         if (end.epoch != cursor.epoch and not begun) or trimmed or end.last < cursor.offset:
             self._lost(cursor, end.epoch, end.last, now)
@@ -283,3 +284,8 @@ class Positions:
             and not (own and options.skip_own),
         )
         self._effects.append(Deliver(tuple(listeners), message))
+
+
+def _was_empty(cursor: BackfillCursor) -> bool:
+    """Return whether the cursor has the provisional epoch of a channel that had no publications yet."""
+    return cursor.offset == 0 and cursor.epoch.startswith("-")
