@@ -121,6 +121,14 @@ class Reply:
     codec: int = kinds.RAW
     metadata: dict[str, str] | None = None
 
+    def __attrs_post_init__(self) -> None:
+        if not isinstance(self.codec, int) or not 0 <= self.codec <= 255:
+            raise ValueError(f"a codec is a number from 0 to 255, such as kinds.JSON, not {self.codec!r}")
+
+
+HANDLER_EXCEPTIONS: Final = (*APPLICATION_EXCEPTIONS, GeneratorExit)
+"""The exceptions that fail one call. They are caught outside coroutines, where ``GeneratorExit`` has no meaning."""
+
 
 # --- dispatch -----------------------------------------------------------------------------------------------------
 
@@ -304,7 +312,7 @@ class Application:
                 answer.reply(result, kinds.RAW)
                 operations.spent(method.label, operations.now() - started_at)
                 return
-        except APPLICATION_EXCEPTIONS as error:
+        except HANDLER_EXCEPTIONS as error:
             operations.spent(method.label, operations.now() - started_at)
             answer.fail(self._error_for_caller(method, error, answer))
             return
@@ -326,7 +334,7 @@ class Application:
                 operations.spent(method.label, operations.now() - started_at)
                 return
             operations.spent(method.label, operations.now() - started_at)
-        except APPLICATION_EXCEPTIONS as error:
+        except HANDLER_EXCEPTIONS as error:
             operations.spent(method.label, operations.now() - started_at)
             answer.fail(self._error_for_caller(method, error, answer))
             return
@@ -344,7 +352,7 @@ class Application:
             result = method.arguments.call(method.function, message.body, message.codec, context)
             if isinstance(result, CoroutineType):
                 result = run(result, self._operations, method.label)
-        except APPLICATION_EXCEPTIONS as error:
+        except HANDLER_EXCEPTIONS as error:
             raise self._error_for_caller(method, error) from error
         finally:
             self._operations.spent(method.label, self._operations.now() - started_at)
@@ -401,7 +409,7 @@ class Application:
             return
         try:
             _reply(answer, result, codec)
-        except APPLICATION_EXCEPTIONS as error:  # a result that cannot be encoded is a bug in the handler
+        except HANDLER_EXCEPTIONS as error:  # a result that cannot be encoded is a bug in the handler
             answer.fail(self._error_for_caller(method, error, answer))
 
     def _failed(self, failure: Failure, method: Method, answer: IResponder | None) -> None:
@@ -455,7 +463,7 @@ def _direct(application: Application, method: Method, bytes_max: int) -> Callabl
                 raise _unavailable(application)
             calls[label] += 1
             result = function(body) if bare else call(function, body, codec, None)
-        except APPLICATION_EXCEPTIONS as error:
+        except HANDLER_EXCEPTIONS as error:
             operations.spent(label, ticks() - began)
             return partial(_fail, application._error_for_caller(method, error))
         took_s = ticks() - began
