@@ -64,7 +64,7 @@ FORWARDED: Final = frozenset(
     (
         kinds.CHANNEL, kinds.ROLE, kinds.TTL_MS, kinds.DEADLINE_MS, kinds.ORDERING_KEY, kinds.CONFLATION_KEY,
         kinds.PRIORITY, kinds.TRACEPARENT, kinds.TRACESTATE, kinds.METADATA, kinds.FILTERS, kinds.TAGS,
-        kinds.MESSAGE_ID, kinds.LABEL, kinds.AUDIENCE, kinds.FOLLOWED,
+        kinds.MESSAGE_ID, kinds.LABEL, kinds.AUDIENCE, kinds.FOLLOWED, kinds.ORIGINAL,
     )
 )  # fmt: skip
 FORWARDED_IN_EVENTS: Final = FORWARDED | {kinds.LEVEL}
@@ -338,7 +338,7 @@ class Hub:
     ) -> int:  # fmt: skip
         """Continue ``deliver`` after an encoding error, skipping receivers with the same encoding as ``unable``.
 
-        Raises ``error`` only if no receiver was reached at all.
+        Raises ``error`` only if no receiver was reached at all, and no shared subscription or other node can be.
         """
         assert unable.peer is not None
         encoding = unable.peer.encoding
@@ -346,7 +346,7 @@ class Hub:
         self.metrics.unwritten += 1
         with suppress(errors.RelayError):
             reached += self.deliver(message, others, skip, policy)
-        if not reached:
+        if not reached and not (self.grouped and message.kind == kinds.EVENT):
             raise error
         return reached
 

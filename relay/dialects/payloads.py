@@ -48,7 +48,12 @@ def is_json(body: bytes) -> bool:
 
 
 def text_or_raw(body: bytes) -> int:
-    """Return the text codec if ``body`` is valid UTF-8, and the raw codec otherwise."""
+    """Return the text codec if ``body`` is valid UTF-8 without a zero byte, and the raw codec otherwise.
+
+    Small binary integers are valid UTF-8 too, but real text has no zero bytes.
+    """
+    if 0 in body:
+        return kinds.RAW
     if not body.isascii():
         try:
             body.decode()

@@ -78,15 +78,15 @@ class StreamOutput:
                 self._straight(frame)
             return
         number = self._ready.get(shared.name)
-        if number is not None:
-            frame = shared.frames[number] = self.framed(shared.frame(number))
-            self.outbox.send(frame, key, flags | LOOSE)
-            return
         if self.gate is not None and shared.message.kind == GOODBYE:
             self.gate = None  # the client will request the delayed output again
         self._paced = flags & AHEAD
         try:
-            self.machine.send(shared, key, flags)
+            if number is None:
+                self.machine.send(shared, key, flags)
+            else:
+                frame = shared.frames[number] = self.framed(shared.frame(number))
+                self.outbox.send(frame, key, flags | LOOSE)
         except Exception:  # noqa: BLE001 - a bug in one dialect must not affect other subscribers
             log.failure("the dialect {dialect} cannot write {message}",
                         dialect=self.machine.name, message=shared.message.describe())  # fmt: skip

@@ -22,6 +22,7 @@ from relay.dialects.base import DialectProtocol
 from relay.errors import Full, Unsupported
 from relay.interfaces import IPeer
 from relay.protocols.dialect_output import StreamOutput
+from relay.protocols.encoding_guard import contained
 from relay.protocols.hang_up import has_hung_up
 from relay.protocols.send_buffer import shrink_send_buffer
 from relay.wire import kinds
@@ -72,7 +73,7 @@ class Peer(BufferedPeer):
         listener_context = arrival.listener_context
         self.transport = transport
         self.dialect = dialect.name
-        self.encode: Callable[[Message], Frame] = dialect.encode
+        self.encode: Callable[[Message], Frame] = contained(dialect.encode)
         self.machine = dialect if isinstance(dialect, DialectProtocol) else None
         # A dialect's cached frames include the transport's framing, so they are shared per kind of transport.
         self.encoding = dialect.encoding + (0 if self.machine is None else self.carrier)

@@ -10,7 +10,7 @@ import msgspec
 SESSION: Final = 1
 """Match on the session ID, converted to an integer by ``number_of``."""
 USER: Final = 2
-"""Match on the user name."""
+"""Match on the user name, or on the generated name of an anonymous session (``authid_of``)."""
 KNOWN: Final = 3
 """Match on whether the session has a user. Applies only to sessions without an explicit role."""
 ROLE: Final = 4
@@ -41,6 +41,11 @@ def number_of(text: str) -> int:
     return int.from_bytes(blake2b(text.encode(), digest_size=7).digest()) >> 3 or 1
 
 
+def authid_of(user: str, session_id: str) -> str:
+    """Return the name by which WAMP clients know a session: its user, or a generated name if it is anonymous."""
+    return user or f"anonymous-{number_of(session_id):x}"
+
+
 _COMMON: Final = {"user": True, "anonymous": False}
 
 
@@ -63,7 +68,8 @@ class AudienceList(msgspec.Struct, array_like=True, frozen=True):
             case 1:
                 return (number_of(session.id) in self.values) is self.wanted
             case 2:
-                return (session.user in self.values) is self.wanted
+                listed = session.user in self.values or authid_of(session.user, session.id) in self.values
+                return listed is self.wanted
             case 3:
                 return (_COMMON.get(session.identity.known_as) in self.values) is self.wanted
             case 4:

@@ -161,7 +161,11 @@ ENDS_AT: Final = 133
 FOLLOWED: Final = 134
 # In a message with ttl_ms, on the delivering node: the deadline for sending it, on the core's clock.
 WORTH_UNTIL: Final = 135
-OFF_WIRE: Final = frozenset((REFUSE, AUDIENCE, BEYOND, TAKE_OVER, ASKED_BY, KEPT, ENDS_AT, FOLLOWED, WORTH_UNTIL))
+# The payload as a WAMP client sent it, if it is too large for metadata (``relay.dialects.wamp.originals``).
+ORIGINAL: Final = 136
+OFF_WIRE: Final = frozenset(
+    (REFUSE, AUDIENCE, BEYOND, TAKE_OVER, ASKED_BY, KEPT, ENDS_AT, FOLLOWED, WORTH_UNTIL, ORIGINAL)
+)
 
 FieldType = Literal["uint", "text", "bytes", "present", "map", "filters", "outcome"]
 

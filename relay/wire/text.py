@@ -24,6 +24,7 @@ from relay.errors import BadBody, BadName, FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.binary import FIELD_SECTION_BYTES_MAX, FRAME_BYTES_MAX_AT_FIRST, NAME_BYTES_MAX, write_fields
 from relay.wire.kinds import FIELDS, OFF_WIRE, OUTCOMES, REFUSE
+from relay.wire.lenient_json import repaired
 from relay.wire.message import Fields, Message, Sender
 
 UINT_MAX: Final = 2**64 - 1
@@ -276,12 +277,18 @@ def decode_json(data: bytes) -> Message:
     """Decode one JSON object, ignoring surrounding whitespace. Raises ``RemoteProtocolError`` if it is malformed.
 
     An unknown critical key, or an unknown kind, flag, codec or filter name, puts an error message in the ``REFUSE``
-    field.
+    field. Lone surrogates and NaN are replaced (``relay.wire.lenient_json``), except in the name.
     """
     try:
         if not data.isascii():
             data.decode()
-        head = _head(data)
+        try:
+            head = _head(data)
+        except msgspec.DecodeError:
+            data = repaired(data)
+            head = _head(data)
+            if "\ufffd" in head.name:
+                raise RemoteProtocolError("the name contains half of a surrogate pair") from None
         # Fast path: no other keys than kind, seq, name, and body or text.
         name, seq, codec = head.name, head.seq, kinds.RAW
         colons = data.count(b":") - 1

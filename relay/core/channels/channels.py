@@ -208,7 +208,7 @@ class Channels:
         if options.info is not None:
             info = check_info(options.info, self._hub.config.limits.info_bytes_max)
             options = msgspec.structs.replace(options, info=info)
-        check_options(options, self._hub.config.history.tags_max)
+        check_options(options, self._hub.config.history.tags_max, self._hub.config.limits.metadata_bytes_max)
         check_ms("since_time", options.since_time)
         pattern = names.is_pattern(name)
         recovers = options.since is not None or options.last or options.since_time

@@ -42,12 +42,14 @@ WAIT_S_MAX: Final = 3600.0
 """The longest timer for a rate-limited event. With a tiny ``max_rate``, the true wait could overflow."""
 
 
-def check_options(options: SubscribeOptions, tags_max: int) -> None:
+def check_options(options: SubscribeOptions, tags_max: int, tag_bytes_max: int) -> None:
     """Validate the filter options. Raises ``BadBody`` or ``LimitExceeded``."""
     if options.latest and not options.max_rate:
         raise errors.BadBody("latest requires max_rate, because only events over the rate are conflated")
     if options.tags is not None and len(options.tags) > tags_max:
         raise errors.LimitExceeded(f"at most {tags_max} tags are allowed (history.tags_max)")
+    if options.tags and sum(len((key + each).encode()) for key, each in options.tags.items()) > tag_bytes_max:
+        raise errors.LimitExceeded(f"the tags have more than {tag_bytes_max} bytes (limits.metadata_bytes_max)")
 
 
 def options_bytes(options: SubscribeOptions) -> int:

@@ -61,6 +61,14 @@ class LastValueReplay:
             self._read_slots.take_for(self._session, self._page, FIRST_BYTES)
 
     def _page(self) -> None:
+        try:
+            self._send_page()
+        finally:
+            self._read_slots.give()
+        if self._values:
+            self._hub.clock.callLater(0, self.begin)
+
+    def _send_page(self) -> None:
         session, name = self._session, self._subscription.channel.name
         left = self._hub.config.history.page_bytes_max
         now_ms = int(self._hub.wall() * 1000)
@@ -77,9 +85,6 @@ class LastValueReplay:
             if not self._options.skip_own or not is_from(event, session):
                 left -= kept_bytes(event)
                 _send(self._hub, session, event)
-        self._read_slots.give()
-        if self._values:
-            self._hub.clock.callLater(0, self.begin)
 
 
 class LastValueRequestHandler:
@@ -158,4 +163,7 @@ def _send(hub: Hub, session: Session, event: Message) -> None:
     # Unwrapping can fail only if the limits were lowered after the event was published.
     with contextlib.suppress(errors.FilterError):
         event = hub.fit(event, session)
-    session.send(event, ahead=True)
+    try:
+        session.send(event, ahead=True)
+    except (errors.BadBody, errors.BadName):
+        hub.metrics.unwritten += 1  # The session's protocol cannot encode this value, but it may take the others.

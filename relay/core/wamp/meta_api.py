@@ -32,6 +32,7 @@ from relay.dialects.wamp.match_table import PREFIX, WILDCARD, entry
 from relay.dialects.wamp.uris import EXACT, number, uri_of
 from relay.interfaces import ILocalProvider, IResponder
 from relay.wire import kinds, names
+from relay.wire.audience import authid_of
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ def add_procedures(hub: Hub, router: Router) -> None:
         "session.get": lambda caller, id_: session_details(session_of(caller.realm, id_)),
         "session.kill": lambda caller, id_, text="": kill(caller, [session_of(caller.realm, id_)], text),
         "session.kill_by_authid": lambda caller, authid, text="": kill(
-            caller, [each for each in caller.realm.sessions if each.user == authid], text
+            caller, [each for each in caller.realm.sessions if authid_of(each.user, each.id) == authid], text
         ),
         "session.kill_by_authrole": lambda caller, role, text="": kill(caller, sessions_of(caller.realm, [role]), text),
         "session.kill_all": lambda caller, text="": kill(caller, list(caller.realm.sessions), text),

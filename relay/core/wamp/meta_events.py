@@ -21,6 +21,7 @@ from relay.dialects.wamp import payload
 from relay.dialects.wamp.uris import number
 from relay.errors import Denied
 from relay.wire import kinds
+from relay.wire.audience import authid_of
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -84,7 +85,8 @@ class MetaEventPublisher:
         if begins:
             self._tell(ON_JOIN, session, [session_details(session)])
             return
-        self._tell(ON_LEAVE, session, [number(session.id), session.user, session.identity.known_as])
+        authid = authid_of(session.user, session.id)
+        self._tell(ON_LEAVE, session, [number(session.id), authid, session.identity.known_as])
         for subscribers in self._subscribers.values():
             subscribers.pop(session, None)
         self._look()

@@ -13,6 +13,7 @@ from relay.dialects.wamp.match_table import PREFIX, WILDCARD
 from relay.dialects.wamp.session_procedures import iso
 from relay.dialects.wamp.uris import EXACT, number, uri_of
 from relay.wire import names
+from relay.wire.audience import authid_of
 
 if TYPE_CHECKING:
     from relay.core.realm import Realm
@@ -86,7 +87,8 @@ def about(thing: MetaObject) -> Answer:
 def session_details(session: Session) -> Answer:
     """Return the details of a session, as ``wamp.session.get`` reports them."""
     return {
-        "session": number(session.id), "authid": session.user, "authrole": session.identity.known_as,
+        "session": number(session.id), "authid": authid_of(session.user, session.id),
+        "authrole": session.identity.known_as,
         "authmethod": session.identity.method, "authprovider": "relay", "authextra": session.identity.extra or {},
         "transport": {"type": session.peer.transport if session.peer is not None else "detached"},
     }  # fmt: skip

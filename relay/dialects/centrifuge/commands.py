@@ -18,6 +18,7 @@ from msgspec import Meta, Raw
 from relay.dialects.centrifuge.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.dialects.centrifuge.filters import Filter
 from relay.wire.handshake import EPOCH_MAX, WHOLE_MAX
+from relay.wire.lenient_json import repaired
 
 Id = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF)]
 Offset = Annotated[int, Meta(ge=0, le=WHOLE_MAX)]
@@ -169,7 +170,10 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
         if not line or line.isspace():
             continue
         try:
-            command = _read(line)
+            try:
+                command = _read(line)
+            except msgspec.DecodeError:
+                command = _read(repaired(line))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise CentrifugeProtocolError(BAD_COMMAND, f"invalid command: {error}") from None
         yield checked(command, line.strip() == b"{}")

@@ -76,7 +76,10 @@ class Broker:
             if wanted:
                 wamp.refuse(Publish, message.request, errors.INVALID_URI, str(error))
             return NOTHING
-        made = self.made(name, options, *wamp.form.body(message.args, message.kwargs, options.enc_algo is not None))
+        body, codec, original = wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
+        made = self.made(name, options, body, codec)
+        if original:
+            made.fields = wamp.with_original(made.fields, original)
         if wanted:
             publication = int.from_bytes(wamp.setting.random_bytes(7)) % ID_MAX or 1
             made.fields = (made.fields or {}) | {kinds.MESSAGE_ID: publication.to_bytes(7)}

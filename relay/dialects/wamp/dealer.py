@@ -92,7 +92,7 @@ class Dealer:
         except errors.BadName as error:
             wamp.refuse(Call, request, failures.INVALID_URI, str(error))
             return NOTHING
-        body, codec = wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
+        body, codec, original = wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
         timeout_ms = int(wamp.setting.limits.deadline_s_max * 1000)
         if options.timeout:
             unit = 1000 if wamp.setting.listener.wamp.timeout_unit == "s" else 1
@@ -106,6 +106,8 @@ class Dealer:
         fields: dict[int, Any] = {kinds.DEADLINE_MS: timeout_ms}
         if options.receive_progress or options.disclose_me or not options.ordinary:
             fields[kinds.METADATA] = self._metadata(options)
+        if original:
+            fields = wamp.with_original(fields, original)
         seq = self.calls[request] = wamp.requests.ask(Call, request, options.receive_progress)
         if options.progress:
             if len(self._parts) >= wamp.setting.limits.pending_pulls_max:
@@ -122,8 +124,10 @@ class Dealer:
             del self._parts[request]
         if self.calls.get(request) != seq:
             return NOTHING
-        body, codec = self.wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
+        body, codec, original = self.wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
         fields: Fields | None = None if options.ordinary else {kinds.METADATA: self._metadata(options)}
+        if original:
+            fields = self.wamp.with_original(fields, original)
         return (Message(kinds.PULL, name, body, codec, kinds.MORE if options.progress else 0, seq, fields),)
 
     def _metadata(self, options: CallOptions) -> dict[str, str]:
@@ -188,8 +192,10 @@ class Dealer:
     def result(self, message: Yield) -> Requested:
         """Handle YIELD, which carries a final or progressive result."""
         options = message.options or NO_YIELD_OPTIONS
-        body, codec = self.wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
+        body, codec, original = self.wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
         fields: Fields | None = None if options.ordinary else {kinds.METADATA: options.metadata()}
+        if original:
+            fields = self.wamp.with_original(fields, original)
         return (Message(kinds.REPLY, "", body, codec, kinds.MORE if options.progress else 0, message.request, fields),)
 
     def error(self, message: Error) -> Requested:
@@ -197,7 +203,7 @@ class Dealer:
         if message.request_type != INVOCATION:
             raise errors.RemoteProtocolError(f"ERROR for a message of type {message.request_type}")
         details = message.details or NO_YIELD_OPTIONS
-        args, kwargs = self.wamp.form.parts(message.args, message.kwargs)
+        (args, kwargs), original = self.wamp.form.convert(message.args, message.kwargs)
         if details.enc_algo is not None:
             args = b"[%b]" % args
         body, codec = failures.pack(message.error, (args, kwargs))
@@ -206,7 +212,23 @@ class Dealer:
             fields[kinds.BEYOND] = True
         if not details.ordinary:
             fields[kinds.METADATA] = details.metadata()
+        elif original:
+            fields = self.wamp.with_original(fields, original)
         return (Message(kinds.ERROR, "", body, codec, 0, message.request, fields),)
+
+    def reject(self, message: Call | Yield | Error, error: errors.BadBody) -> Requested:
+        """Fail the call that ``message`` belongs to, because its payload cannot be converted."""
+        if not isinstance(message, Call):
+            fields: Fields = {kinds.ERROR_CODE: errors.APPLICATION_CODE_MIN}
+            body, codec = failures.pack(failures.uri_for(error.code), (msgspec.json.encode([str(error)]), b""))
+            return (Message(kinds.ERROR, "", body, codec, 0, message.request, fields),)
+        self.wamp.refuse(Call, message.request, failures.uri_for(error.code), str(error))
+        seq = self.calls.pop(message.request, None)
+        if seq is None:
+            return NOTHING
+        # Earlier parts of a progressive call have already reached the callee.
+        self.wamp.requests.end(seq)
+        return (Message(kinds.CANCEL, seq=seq),)
 
     # --- to the client --------------------------------------------------------------------------------------------
 

@@ -7,12 +7,12 @@ from typing import Any, ClassVar, Final
 
 from relay.dialects.base import SharedEncoding
 from relay.dialects.wamp import messages as m
-from relay.dialects.wamp import serializers
+from relay.dialects.wamp import originals, serializers
 from relay.dialects.wamp.broker import history_id_of
 from relay.dialects.wamp.passthru import BARE, NOT_SEALED, seal_of
 from relay.dialects.wamp.uris import EXACT, number, uri_of
 from relay.wire import kinds
-from relay.wire.audience import number_of
+from relay.wire.audience import authid_of, number_of
 from relay.wire.contracts import DISCLOSE
 from relay.wire.message import Message
 
@@ -89,7 +89,8 @@ class EncodedMessage(SharedEncoding):
         return data if number == MESSAGE else len(data).to_bytes(4) + data
 
     def _tail(self, message: Message) -> serializers.Tail:
-        return serializers.tail_of(self.form, message, BARE in self.sealed)
+        original = None if message.fields is None else originals.tail_of(self.form, message)
+        return original or serializers.tail_of(self.form, message, BARE in self.sealed)
 
     def details(self, role: str) -> dict[str, Any]:
         """Build the details: the sender's identity if it is disclosed, and any passthru options."""
@@ -100,5 +101,6 @@ class EncodedMessage(SharedEncoding):
         sender = self.message.sender
         known_as = self.message.get(kinds.METADATA, {}).get(DISCLOSE)
         if sender is not None and known_as:
-            found |= {role: number(sender.session), f"{role}_authid": sender.user, f"{role}_authrole": known_as}
+            authid = authid_of(sender.user, sender.session)
+            found |= {role: number(sender.session), f"{role}_authid": authid, f"{role}_authrole": known_as}
         return found

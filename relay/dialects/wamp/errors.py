@@ -6,7 +6,7 @@ Inside relay, a callee's error has the ``{"message", "data"}`` format that clien
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec import Raw
@@ -94,9 +94,10 @@ def pack(uri: str, parts: Parts) -> tuple[bytes, int]:
     """Convert a callee's error to a body and codec."""
     args, kwargs = parts
     text = uri
-    values: Any = msgspec.json.decode(args) if args else []
-    if isinstance(values, list) and values and isinstance(values[0], str):
-        text = values[0]
+    # Only the first value is decoded, because the others may be numbers that are out of range.
+    values = msgspec.json.decode(args, type=list[Raw]) if args[:1] == b"[" else []
+    if values and bytes(values[0])[:1] == b'"':
+        text = msgspec.json.decode(values[0], type=str)
     detail = ErrorData(uri, Raw(args or b"[]"), Raw(kwargs or b"{}"))
     return msgspec.json.encode(ErrorBody(text, Raw(msgspec.json.encode(detail)))), kinds.JSON
 

@@ -12,6 +12,7 @@ from relay.dialects.wamp.broker import ANONYMOUS
 from relay.dialects.wamp.features import roles
 from relay.dialects.wamp.messages import Authenticate, Hello, HelloDetails
 from relay.dialects.wamp.uris import number
+from relay.wire.audience import authid_of
 from relay.wire.handshake import Login, Resume, Welcome
 
 if TYPE_CHECKING:
@@ -124,7 +125,7 @@ class Handshake:
             extra = extra | self.question.welcome
         return ({"authextra": extra} if extra or self.question is not None else {}) | {
             "realm": self.realm or welcome.realm,
-            "authid": welcome.user or f"anonymous-{number(welcome.session):x}",
+            "authid": authid_of(welcome.user, welcome.session),
             "authrole": identity.known_as,
             "authmethod": self.method,
             "authprovider": PROVIDER,

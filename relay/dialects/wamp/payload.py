@@ -13,12 +13,15 @@ from __future__ import annotations
 
 import base64
 import binascii
+from collections.abc import Mapping
 from typing import Any, Final
 
+import cbor2
 import msgspec
 from msgspec import Raw
 
 from relay.dialects.payloads import checked
+from relay.dialects.wamp.cbor_values import untagged
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
@@ -32,7 +35,6 @@ Parts = tuple[bytes, bytes]
 """args and kwargs as JSON. Each is empty if absent."""
 
 NUMBERS: Final = frozenset((int, float, bool, type(None)))
-TEXTS_TOO: Final = NUMBERS | {str}
 """Types that need no conversion. Skipping them speeds up large arrays."""
 
 _single: Final = msgspec.json.Decoder(tuple[Raw]).decode
@@ -97,14 +99,35 @@ def unpack(message: Message) -> Parts:
 
 
 def written(value: Any) -> Any:
-    """Replace the bytes in ``value`` with WAMP's JSON string representation."""
+    """Convert a decoded MessagePack or CBOR ``value`` to one that can be encoded as WAMP's JSON.
+
+    Text that starts with U+0000 becomes bytes, because a JSON client would try to decode it as base64. Values that have
+    no equivalent become null.
+    """
+    if isinstance(value, str):
+        return written(value.encode()) if value.startswith("\0") else value
     if isinstance(value, bytes):
         return "\0" + base64.b64encode(value).decode()
-    if isinstance(value, dict):
-        return {key: each if type(each) in TEXTS_TOO else written(each) for key, each in value.items()}
     if isinstance(value, list | tuple):
-        return [each if type(each) in TEXTS_TOO else written(each) for each in value]
+        return [each if type(each) in NUMBERS else written(each) for each in value]
+    if isinstance(value, Mapping):
+        return {_key(key): each if type(each) in NUMBERS else written(each) for key, each in value.items()}
+    if isinstance(value, cbor2.CBORTag):
+        return written(untagged(value))
+    if value is cbor2.undefined or isinstance(value, msgspec.msgpack.Ext | cbor2.CBORSimpleValue):
+        return None
     return value
+
+
+def _key(key: Any) -> Any:
+    """Convert a map key of any type to one that msgspec writes as a string."""
+    if type(key) in (str, int, bytes):
+        return key
+    value = msgspec.to_builtins(written(key))
+    if isinstance(value, list | dict):
+        # Each level of keys within keys would double the escapes in the text, so it does not keep its quotes.
+        return msgspec.json.encode(value).decode().replace('"', "'").replace("\\", "/")
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
 def restored(value: Any) -> Any:

@@ -13,7 +13,7 @@ import msgspec
 
 from relay.dialects.base import DialectProtocol, ListenerSettings, SessionState, SharedEncoding
 from relay.dialects.challenge_auth import AuthChallenge
-from relay.dialects.wamp import errors, serializers
+from relay.dialects.wamp import errors, originals, serializers
 from relay.dialects.wamp import messages as m
 from relay.dialects.wamp.broker import NOTHING, Broker, Requested
 from relay.dialects.wamp.dealer import Dealer
@@ -27,7 +27,7 @@ from relay.dialects.wamp.uris import number
 from relay.errors import BadBody, FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, Welcome, read, write
-from relay.wire.message import Message
+from relay.wire.message import Fields, Message
 
 WAITING: Final = 0
 CHALLENGED: Final = 1
@@ -98,11 +98,28 @@ class WampProtocol(DialectProtocol):
                 handle = _HANDLERS.get(type(message))
                 if handle is None:
                     raise RemoteProtocolError(f"{type(message).__name__.upper()} is not expected in a session")
-                return handle(self, message)
+                try:
+                    return handle(self, message)
+                except BadBody as error:
+                    return self._reject(message, error)
             return self._handle_handshake(message)
         except RemoteProtocolError as error:
             self.failed = error
             return NOTHING
+
+    def _reject(self, message: m.Publish | m.Call | m.Yield | m.Error, error: BadBody) -> Requested:
+        """Fail the one request whose payload cannot be converted."""
+        if not isinstance(message, m.Publish):
+            return self.dealer.reject(message, error)
+        if message.options is not None and message.options.acknowledge:
+            self.refuse(m.Publish, message.request, errors.uri_for(error.code), str(error))
+        else:
+            self.setting.warn("wamp payload", f"a WAMP publication to {message.topic!r} was dropped: {error}")
+        return NOTHING
+
+    def with_original(self, fields: Fields | None, original: bytes) -> Fields:
+        """Return ``fields`` with the client's original payload added, for receivers that use the same serializer."""
+        return originals.attached(fields, self.form, original, self.setting.limits.metadata_bytes_max)
 
     def _handle_handshake(self, message: object) -> Requested:
         """Handle a message that arrives while no session is open."""
@@ -240,7 +257,8 @@ class WampProtocol(DialectProtocol):
             if what is EventHistoryResult:
                 uri = errors.HISTORY_UNAVAILABLE
             try:
-                tail = self.form.tail((args[1:-1], b"") if BARE in encoded.sealed else (args, kwargs))
+                parts = (args[1:-1], b"") if BARE in encoded.sealed else (args, kwargs)
+                tail = originals.tail_of(self.form, message, parts) or self.form.tail(parts)
             except BadBody as error:
                 # The caller must still learn that its request failed.
                 tail = self.form.tail((msgspec.json.encode([str(error)]), b""))

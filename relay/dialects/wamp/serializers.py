@@ -6,43 +6,54 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, Final, NoReturn, Protocol
+from collections.abc import Sequence
+from typing import Any, Final, Protocol
 
 import cbor2
 import msgspec
 from msgspec import Raw
 
 from relay.dialects.payloads import KNOWN
-from relay.dialects.wamp import payload
-from relay.dialects.wamp.messages import ID_MAX, Incoming
+from relay.dialects.wamp import cbor_values, payload
+from relay.dialects.wamp.messages import ABSENT, ID_MAX, Incoming
 from relay.errors import BadBody, RemoteProtocolError
+from relay.wire import kinds
+from relay.wire.bodies import decode_body
+from relay.wire.lenient_json import repaired
 from relay.wire.message import Message
 
 Tail = tuple[int, bytes]
 """The serialized args and kwargs that end a message: the number of elements, and their bytes."""
 NO_TAIL: Final[Tail] = (0, b"")
 
-_FAULTS: Final = (msgspec.MsgspecError, UnicodeError, ValueError, OverflowError, RecursionError, TypeError)
+FAULTS: Final = (msgspec.MsgspecError, cbor2.CBORError, ValueError, OverflowError, RecursionError, TypeError)
 """Errors caused by malformed input. ``TypeError`` comes from map keys that are not strings."""
 
 
 class Serializer(Protocol):
     """Encodes and decodes WAMP messages in one format."""
 
+    name: str
     text: bool
 
     def read(self, data: bytes) -> Any:
         """Decode a message. Raises ``RemoteProtocolError`` if it is invalid."""
 
-    def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int]:
-        """Convert args and kwargs to a relay body and codec. Raises ``RemoteProtocolError`` if they are invalid.
+    def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int, bytes]:
+        """Convert args and kwargs to a relay body and codec. The third result is the original, as for ``convert``.
 
         With ``bare``, ``args`` is a single value instead of a list.
+
+        Raises:
+            RemoteProtocolError: args is not a list, or kwargs is not a dictionary.
+            BadBody: A value cannot be converted.
         """
 
-    def parts(self, args: Raw, kwargs: Raw) -> payload.Parts:
-        """Convert args and kwargs to JSON. Raises ``RemoteProtocolError`` if they are invalid."""
+    def convert(self, args: Raw, kwargs: Raw) -> tuple[payload.Parts, bytes]:
+        """Convert args and kwargs to JSON. Raises ``BadBody`` if a value cannot be converted.
+
+        The second result is empty unless the conversion changed a value. It is then the original, as a serialized list.
+        """
 
     def tail(self, parts: payload.Parts) -> Tail:
         """Convert JSON args and kwargs to this format. Raises ``BadBody`` if it cannot represent them."""
@@ -71,6 +82,7 @@ NEWEST: Final = _Newest()
 class JsonSerializer:
     """The ``wamp.2.json`` serializer. It passes args and kwargs through without decoding their values."""
 
+    name = "json"
     text = True
     _decode = staticmethod(msgspec.json.Decoder(Incoming).decode)
 
@@ -78,11 +90,14 @@ class JsonSerializer:
         try:
             if not data.isascii():
                 data.decode()
-            return self._decode(data)
-        except _FAULTS as error:
+            try:
+                return self._decode(data)
+            except msgspec.DecodeError:
+                return self._decode(repaired(data))
+        except FAULTS as error:
             raise RemoteProtocolError(f"invalid WAMP message: {error}") from None
 
-    def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int]:
+    def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int, bytes]:
         try:
             one, more = b"[%b]" % args if bare else bytes(args), bytes(kwargs)
             found = payload.pack(one, more)
@@ -95,12 +110,12 @@ class JsonSerializer:
                         NEWEST.tail = (1, b"," + one)
                     else:
                         NEWEST.tail = self.tail((b"" if one in payload.NOTHING else one, more))
-            return found
-        except _FAULTS as error:
+            return body, codec, b""
+        except FAULTS as error:
             raise RemoteProtocolError(f"args and kwargs: {error}") from None
 
-    def parts(self, args: Raw, kwargs: Raw) -> payload.Parts:
-        return bytes(args), bytes(kwargs)
+    def convert(self, args: Raw, kwargs: Raw) -> tuple[payload.Parts, bytes]:
+        return (bytes(args), bytes(kwargs)), b""
 
     def tail(self, parts: payload.Parts) -> Tail:
         args, kwargs = parts
@@ -117,6 +132,8 @@ JSON: Final = JsonSerializer()
 
 SCALARS: Final = frozenset((int, str, bool, type(None)))
 """Types that need no conversion. Skipping them speeds up large arrays."""
+PAYLOAD_INDEX: Final = {8: 5, 16: 4, 48: 4, 70: 3}
+"""The index of args in ERROR, PUBLISH, CALL and YIELD."""
 FLOAT_IDS_FROM: Final = 2**32
 """wampy.js encodes integers from this value upwards as floats."""
 
@@ -131,6 +148,9 @@ def tail_of(form: Serializer, message: Message, bare: bool = False) -> Tail:
         return NEWEST.tail
     if not message.body and not message.codec:
         return NO_TAIL
+    if message.codec == kinds.MSGPACK and form is MSGPACK and not bare:
+        decode_body(message.body, message.codec)  # A malformed body would make the client disconnect.
+        return 1, b"\x91" + message.body
     args, kwargs = payload.unpack(message)
     return form.tail((args[1:-1], b"") if bare else (args, kwargs))
 
@@ -142,8 +162,10 @@ class MsgPackSerializer:
     arrive as floats are converted to integers.
     """
 
+    name = "msgpack"
     text = False
     _decode = staticmethod(msgspec.msgpack.Decoder(Incoming).decode)
+    _elements = staticmethod(msgspec.msgpack.Decoder(list[Raw]).decode)
     _loosely = staticmethod(msgspec.msgpack.Decoder(ext_hook=lambda code, data: None).decode)
 
     def read(self, data: bytes) -> Any:
@@ -151,22 +173,37 @@ class MsgPackSerializer:
             try:
                 return self._decode(data)
             except msgspec.ValidationError:
-                return self._decode(msgspec.msgpack.encode(_plain(self._loosely(data))))
-        except _FAULTS as error:
+                elements = self._elements(data)
+                at = _payload_index(self._loosely(elements[0]) if elements else None, len(elements))
+                head = [_plain(self._loosely(each)) for each in elements[:at]]
+                return self._decode(msgspec.msgpack.encode(head + elements[at:]))
+        except FAULTS as error:
             raise RemoteProtocolError(f"invalid WAMP message: {error}") from None
 
-    def parts(self, args: Raw, kwargs: Raw) -> payload.Parts:
+    def convert(self, args: Raw, kwargs: Raw) -> tuple[payload.Parts, bytes]:
         try:
-            return self._json(bytes(args)), self._json(bytes(kwargs))
-        except _FAULTS as error:
-            raise RemoteProtocolError(f"args and kwargs: {error}") from None
+            (one, exact), (more, exact_too) = self._json(args), self._json(kwargs)
+            # Some clients send null or undefined for absent arguments, which other clients would reject.
+            no_args, no_kwargs = one in payload.NOTHING, more in payload.NOTHING
+            if (exact or no_args) and (exact_too or no_kwargs):
+                return (one, more), b""
+            elements = [self.encode([]) if no_args else bytes(args), *([] if no_kwargs else [bytes(kwargs)])]
+            return (one, more), self.write((), (len(elements), b"".join(elements)))
+        except FAULTS as error:
+            raise BadBody(f"args and kwargs cannot be converted: {error}") from None
 
-    def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int]:
-        one, more = self.parts(args, kwargs)
+    def split(self, original: bytes) -> tuple[Raw, Raw]:
+        """Return the args and kwargs in an original that ``convert`` returned."""
+        args, kwargs, *_ = *self._elements(original), ABSENT, ABSENT
+        return args, kwargs
+
+    def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int, bytes]:
+        (one, more), original = self.convert(args, kwargs)
         try:
-            return payload.pack(b"[%b]" % one if bare else one, more)
-        except _FAULTS as error:
+            body, codec = payload.pack(b"[%b]" % one if bare else one, more)
+        except FAULTS as error:
             raise RemoteProtocolError(f"args and kwargs: {error}") from None
+        return body, codec, b"" if bare else original
 
     def tail(self, parts: payload.Parts) -> Tail:
         args, kwargs = parts
@@ -177,7 +214,7 @@ class MsgPackSerializer:
             if kwargs:
                 found.append(_values(kwargs))
             return len(found), b"".join(map(self.encode, found))
-        except (cbor2.CBORError, *_FAULTS) as error:
+        except FAULTS as error:
             raise BadBody(f"the body cannot be represented in this WAMP serializer: {error}") from None
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
@@ -188,48 +225,59 @@ class MsgPackSerializer:
         """Encode a single value."""
         return msgspec.msgpack.encode(value)
 
-    def _json(self, data: bytes) -> bytes:
+    def _json(self, raw: Raw) -> tuple[bytes, bool]:
+        """Convert args or kwargs to JSON, and return whether all values survived unchanged."""
+        data = bytes(raw)
         if not data:
-            return b""
-        value = self._loosely(data)
+            return b"", True
         # These bytes mark binary values, which need converting. A false match inside a string is harmless.
-        if b"\xc4" in data or b"\xc5" in data or b"\xc6" in data:
-            value = payload.written(value)
-        return msgspec.json.encode(value)
+        return _to_json(msgspec.msgpack.decode(data), b"\xc4" in data or b"\xc5" in data or b"\xc6" in data)
 
 
-CBOR_TAGS: Final = frozenset((0, 1, 37, 55799))
-"""The tags that clients may use: two kinds of timestamp, UUIDs and the optional CBOR marker."""
+class _CborValue:
+    """Takes the place of a ``Raw`` in a CBOR message, whose args and kwargs are decoded together with the rest."""
 
+    __slots__ = ("floats", "value")
 
-class _TagFilter(dict[int, Callable[..., Any]]):
-    """Overrides cbor2's decoder for every tag outside ``CBOR_TAGS``.
+    def __init__(self, value: object, floats: bool = True) -> None:
+        self.value = value
+        self.floats = floats
+        """False if the value certainly contains no floats."""
 
-    cbor2's built-in tag decoders follow references, compile regular expressions and do arithmetic on numbers of any
-    size. With them, a few bytes of input could cost minutes of CPU time and gigabytes of memory.
-    """
-
-    def __missing__(self, tag: int) -> NoReturn:
-        if tag in CBOR_TAGS:
-            raise KeyError(tag)  # cbor2 then uses its own decoder.
-        raise ValueError(f"CBOR tag {tag} is not supported")
-
-
-_TAG_FILTER: Final = _TagFilter()
+    def __bytes__(self) -> bytes:
+        return bytes(cbor2.dumps(self.value))
 
 
 class CborSerializer(MsgPackSerializer):
     """The ``wamp.2.cbor`` serializer."""
 
+    name = "cbor"
+
     def read(self, data: bytes) -> Any:
         try:
-            value = cbor2.loads(data, semantic_decoders=_TAG_FILTER)
-            # Skip the conversion unless some byte could start a float.
-            if b"\xfb" in data or b"\xfa" in data:
-                value = _plain(value)
-            return self._decode(msgspec.msgpack.encode(value, enc_hook=_nothing))
-        except (cbor2.CBORError, EOFError, NotImplementedError, *_FAULTS) as error:
+            value = cbor_values.loads(data)
+            if not isinstance(value, list | tuple) or not value:
+                raise ValueError("expected a non-empty array")
+            floats = b"\xfb" in data or b"\xfa" in data
+            at = _payload_index(value[0], len(value))
+            head = _plain(value[:at]) if floats else value[:at]
+            message = self._decode(msgspec.msgpack.encode(head, enc_hook=_untagged))
+            given = zip(("args", "kwargs"), value[at:], strict=False)
+            return msgspec.structs.replace(message, **{name: _CborValue(each, floats) for name, each in given})
+        except (EOFError, *FAULTS) as error:
             raise RemoteProtocolError(f"invalid WAMP message: {error.__cause__ or error}") from None
+
+    def split(self, original: bytes) -> tuple[Any, Any]:
+        args, kwargs, *_ = *map(_CborValue, cbor_values.loads(original)), ABSENT, ABSENT
+        return args, kwargs
+
+    def _json(self, raw: Raw | _CborValue) -> tuple[bytes, bool]:
+        if not isinstance(raw, _CborValue):
+            return b"", True
+        value = _plain(raw.value) if raw.floats else raw.value
+        text, exact = _to_json(value, False)
+        # A float equals the integer that replaced it, so compare their encodings.
+        return text, exact and (not raw.floats or msgspec.json.encode(value) == msgspec.json.encode(raw.value))
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
         """Encode a message. An array of up to 23 elements starts with 0x80 plus its length."""
@@ -250,6 +298,27 @@ def _values(data: bytes) -> Any:
     return payload.restored(value) if b"\\u0000" in data else value
 
 
+def _to_json(value: Any, binary: bool) -> tuple[bytes, bool]:
+    """Encode ``value`` as JSON, and return whether it can be restored exactly. ``binary`` is a hint that it has bytes.
+    """
+    # Fast path: the value consists of JSON's own types.
+    if not binary:
+        try:
+            text = msgspec.json.encode(value)
+        except TypeError:
+            pass  # It has a key or a value that ``written`` must convert.
+        else:
+            if b"\\u0000" not in text and msgspec.json.decode(text) == value:
+                return text, True
+    text = msgspec.json.encode(payload.written(value))
+    return text, _values(text) == value
+
+
+def _payload_index(code: object, length: int) -> int:
+    """Return the index of args in a message of ``length`` elements whose type is ``code``."""
+    return PAYLOAD_INDEX.get(code, length) if type(code) is int else length
+
+
 def _plain(value: Any) -> Any:
     """Convert large IDs that some clients send as floats back to integers."""
     if isinstance(value, dict):
@@ -261,7 +330,6 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def _nothing(value: object) -> None:
-    """Encode CBOR's ``undefined`` as null, and reject other CBOR-only types."""
-    if value is not cbor2.undefined:
-        raise NotImplementedError(f"a value of type {type(value).__name__}")
+def _untagged(value: object) -> object:
+    """Convert a CBOR-only value in a message's options. Anything but a tagged value becomes null."""
+    return cbor_values.untagged(value) if isinstance(value, cbor2.CBORTag) else None

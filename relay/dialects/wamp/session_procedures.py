@@ -178,12 +178,18 @@ class SessionProcedures:
         message = encoded.message
         if not message.flags & kinds.MORE:
             text = msgspec.json.encode([events.found])
-            self.wamp.write(self.wamp.form.write((50, events.request, {}), self.wamp.form.tail((text, b""))))
+            try:
+                self.wamp.write(self.wamp.form.write((50, events.request, {}), self.wamp.form.tail((text, b""))))
+            except BadBody as error:
+                self.wamp.refuse(Call, events.request, errors.URIS[error.code], str(error))
             return
         accepted_at = message.get(kinds.ACCEPTED_AT, 0)
         if len(events.found) >= events.most or accepted_at > events.until_ms:
             return
-        args, kwargs = payload.unpack(message)
+        try:
+            args, kwargs = payload.unpack(message)
+        except BadBody:
+            return  # Skip a publication that has no JSON form, as a replay does.
         events.found.append({
             "timestamp": iso(accepted_at), "subscription": events.entry.id,
             "publication": encoded.publication, "details": {"topic": events.topic},
@@ -192,7 +198,7 @@ class SessionProcedures:
 
     def _parameters(self, message: Call, type_: Any) -> Any:
         """Bind a call's positional and keyword arguments to the fields of ``type_``. Raises ``BadBody``."""
-        args, kwargs = self.wamp.form.parts(message.args, message.kwargs)
+        (args, kwargs), _ = self.wamp.form.convert(message.args, message.kwargs)
         try:
             values = msgspec.json.decode(args or b"[]", type=list[Raw])
             named = msgspec.json.decode(kwargs or b"{}", type=dict[str, Raw])

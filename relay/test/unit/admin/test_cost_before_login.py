@@ -21,8 +21,8 @@ from relay.dialects.centrifuge import channels
 from relay.dialects.mqtt import topics
 from relay.dialects.teleport import mapping
 from relay.dialects.wamp import uris
-from relay.dialects.wamp.serializers import CBOR, CBOR_TAGS
-from relay.errors import BadName, RemoteProtocolError, Unauthenticated
+from relay.dialects.wamp.serializers import CBOR
+from relay.errors import BadBody, BadName, Unauthenticated
 from relay.node.compat.cable import api as cable_api
 from relay.node.compat.centrifuge.api import CentrifugoApi
 from relay.test.support.fixtures.api import ApiCase, key
@@ -35,19 +35,21 @@ class CborTests(SynchronousTestCase):
     def publish(self, value):
         return CBOR.read(b"\x85\x10\x01\xa0\x61a\x81" + value)
 
-    def test_tags_are_rejected_before_they_are_interpreted(self):
-        for tag in {*range(300), 1004, 43000, 2**40} - CBOR_TAGS:
-            error = self.assertRaises(RemoteProtocolError, self.publish, cbor2.dumps(cbor2.CBORTag(tag, 0)))
-            self.assertIn(f"CBOR tag {tag} is not supported", str(error))
+    def test_tags_are_not_interpreted(self):
+        for tag in {*range(300), 1004, 43000, 2**40} - {256}:
+            tagged = cbor2.CBORTag(tag, "x")
+            (found,) = self.publish(cbor2.dumps(tagged)).args.value
+            self.assertEqual(found, tagged)
 
     def test_shared_values_are_not_expanded(self):
         value = ["x"]
         for _ in range(16):
             value = [value, value]
-        self.assertRaises(RemoteProtocolError, self.publish, cbor2.dumps(value, value_sharing=True))
+        message = self.publish(cbor2.dumps(value, value_sharing=True))
+        self.assertRaises(BadBody, CBOR.body, message.args, message.kwargs)
 
     def test_timestamps_are_accepted(self):
-        self.assertEqual(CBOR.parts(self.publish(b"\xc1\x01").args, b"")[0], b'["1970-01-01T00:00:01Z"]')
+        self.assertEqual(CBOR.convert(self.publish(b"\xc1\x01").args, b"")[0][0], b'["1970-01-01T00:00:01Z"]')
 
 
 class LongNameTests(SynchronousTestCase):

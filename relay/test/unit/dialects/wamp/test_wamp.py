@@ -198,7 +198,8 @@ class Events(SynchronousTestCase):
         id_ = self.one.subscribe("x")
         self.two.say(16, 1, {"disclose_me": True}, "x")
         ((_, subscription, _, details),) = self.one.heard()
-        who = {"publisher": self.two.session, "publisher_authid": "", "publisher_authrole": "anonymous"}
+        authid = self.two.welcome["authid"]
+        who = {"publisher": self.two.session, "publisher_authid": authid, "publisher_authrole": "anonymous"}
         self.assertEqual((subscription, details), (id_, who))
 
     def test_unsubscribe_stops_events(self) -> None:
@@ -273,7 +274,8 @@ class Calls(SynchronousTestCase):
         self.callee.say(70, 1, {}, [], {"b": 3})
         self.assertEqual(self.caller.heard(), [[50, 5, {}, [], {"b": 3}]])
         self.callee.say(48, 7, {"disclose_me": True}, "com.p")
-        who = {"caller": self.callee.session, "caller_authid": "", "caller_authrole": "anonymous"}
+        authid = self.callee.welcome["authid"]
+        who = {"caller": self.callee.session, "caller_authid": authid, "caller_authrole": "anonymous"}
         self.assertEqual(self.callee.heard(), [[68, 2, id_, who]])
         self.callee.say(70, 2)
         self.assertEqual(self.callee.heard(), [[50, 7, {}]])

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.dialects.wamp import payload, serializers
-from relay.errors import RemoteProtocolError
+from relay.errors import BadBody, RemoteProtocolError
 from relay.test.campaigns import wamp_garbage
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fixtures.wamp import WampNode
@@ -43,10 +43,11 @@ class Parsing(SynchronousTestCase):
         parts = msgspec.json.encode(payload.written(args)), msgspec.json.encode(payload.written(kwargs))
         sent = one.write([16, 1, {}, "x"], one.tail(parts))
         read = one.read(sent)
-        message = Message(kinds.EVENT, "x", *one.body(read.args, read.kwargs))
+        message = Message(kinds.EVENT, "x", *one.body(read.args, read.kwargs)[:2])
         got = other.read(other.write([16, 1, {}, "x"], serializers.tail_of(other, message)))
         found = [
-            payload.restored(msgspec.json.decode(each)) if each else None for each in other.parts(got.args, got.kwargs)
+            payload.restored(msgspec.json.decode(each)) if each else None
+            for each in other.convert(got.args, got.kwargs)[0]
         ]
         self.assertEqual((found[0] or [], found[1] or {}), (args, kwargs))
 
@@ -61,7 +62,7 @@ class Parsing(SynchronousTestCase):
             message = form.read(data)
             if hasattr(message, "args"):
                 form.body(message.args, message.kwargs)
-        except RemoteProtocolError as error:
+        except (RemoteProtocolError, BadBody) as error:
             self.assertTrue(str(error))
 
 
@@ -74,7 +75,7 @@ class Again(SynchronousTestCase):
             (b"[1]", b""), (b'["\\u0000eA=="]', b"{}"), (b'[1, "a"]', b"{}"), (b"[ ]", b""), (b"null", b'{"a":1}'),
             (b"[]", b'{"a":1}'), (b'[{"a":[]}]', b'{"a":1}'), (b"", b""),
         ):  # fmt: skip
-            message = Message(kinds.EVENT, "x", *serializers.JSON.body(msgspec.Raw(args), msgspec.Raw(kwargs)))
+            message = Message(kinds.EVENT, "x", *serializers.JSON.body(msgspec.Raw(args), msgspec.Raw(kwargs))[:2])
             at_once = serializers.JSON.write([36], serializers.tail_of(serializers.JSON, message))
             serializers.JSON.body(msgspec.Raw(b"[2]"), msgspec.Raw(b""))
             later = serializers.JSON.write([36], serializers.tail_of(serializers.JSON, message))

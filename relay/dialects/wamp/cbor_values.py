@@ -1,0 +1,62 @@
+"""Decodes CBOR without interpreting its tags, and converts tagged values for receivers that do not use CBOR.
+
+cbor2's built-in tag decoders follow references, compile regular expressions and do arithmetic on numbers of any size.
+With them, a few bytes of input could cost minutes of CPU time and gigabytes of memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from decimal import Decimal
+from typing import Any, Final
+
+import cbor2
+
+SELF_DESCRIBED: Final = 55799
+"""The optional marker at the start of a CBOR document."""
+SCALAR_TAGS: Final = frozenset((0, 1, 2, 3, 37))
+"""Timestamps, large integers and UUIDs, which are cheap to interpret if their content is a short scalar."""
+SCALAR_BYTES_MAX: Final = 512
+DECIMAL: Final = 4
+REFERENCE_TAGS: Final = frozenset((25, 29))
+"""References to an earlier string or value, which can expand exponentially."""
+
+
+class _OpaqueTags(dict[int, Callable[..., Any]]):
+    """Overrides cbor2's decoder for every tag with one that returns a ``CBORTag``."""
+
+    def __missing__(self, tag: int) -> Callable[..., Any]:
+        if tag == SELF_DESCRIBED:
+            raise KeyError(tag)  # cbor2 then uses its own decoder.
+        return lambda value, immutable: cbor2.CBORTag(tag, value)
+
+
+_OPAQUE_TAGS: Final = _OpaqueTags()
+
+
+def loads(data: bytes) -> Any:
+    """Decode ``data``, leaving tagged values as ``CBORTag`` and replacing invalid UTF-8."""
+    return cbor2.loads(data, semantic_decoders=_OPAQUE_TAGS, str_errors="replace")
+
+
+def untagged(tagged: cbor2.CBORTag) -> Any:
+    """Return the value that ``tagged`` stands for, or its content if the tag is not known or not used correctly.
+
+    Raises ``ValueError`` for a reference.
+    """
+    tag, content = tagged.tag, tagged.value
+    if tag in REFERENCE_TAGS:
+        raise ValueError(f"CBOR tag {tag} is not supported; turn off value sharing and string references")
+    try:
+        if tag in SCALAR_TAGS and type(content) in (int, float, str, bytes):
+            data = cbor2.dumps(tagged)
+            return cbor2.loads(data) if len(data) <= SCALAR_BYTES_MAX else content
+        if tag == DECIMAL and isinstance(content, list | tuple):
+            exponent, mantissa = content
+            if isinstance(mantissa, cbor2.CBORTag):
+                mantissa = untagged(mantissa)
+            if type(exponent) is int and type(mantissa) is int:
+                return Decimal(f"{mantissa}e{exponent}")
+    except (cbor2.CBORError, ArithmeticError, ValueError):
+        return content
+    return content

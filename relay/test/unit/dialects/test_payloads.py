@@ -1,0 +1,233 @@
+"""Tests that an unusual payload costs at most one request or one delivery, in every protocol."""
+
+from __future__ import annotations
+
+import datetime
+import decimal
+import json
+import math
+import uuid
+
+import cbor2
+import msgspec
+from hypothesis import example, given
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.dialects.wamp import serializers
+from relay.protocols.websocket import frames_of
+from relay.test.support.fixtures import mqtt
+from relay.test.support.fixtures.events import EventsNode
+from relay.test.support.fixtures.listener import MASK, Door, request_head
+from relay.test.support.fixtures.wamp import ROLES, WampNode
+from relay.test.support.strategies import runs
+from relay.wire import kinds
+from relay.wire.lenient_json import repaired
+from relay.wire.websocket import BINARY, TEXT, client_frame
+
+DUMP = {"json": lambda value: json.dumps(value).encode(), "msgpack": msgspec.msgpack.encode, "cbor": cbor2.dumps}
+LOAD = {"json": msgspec.json.decode, "msgpack": msgspec.msgpack.decode, "cbor": cbor2.loads}
+WHEN = datetime.datetime(2026, 5, 1, tzinfo=datetime.UTC)
+SHARED = [{1: math.inf}, {None: 1}, {(1, 2): True}, math.nan, "\0text", "\0AAAA", b"", 5e9, WHEN, {b"k": b"v"}]
+ODD = {
+    "json": [89490200001234567890, "bye \ud83d", {"\ude00": 1}, math.nan, -math.inf, "NaN"],
+    "msgpack": [*SHARED, msgspec.msgpack.Ext(5, b"\0"), [math.nan] * 5000],
+    "cbor": [
+        *SHARED, 2**70, cbor2.CBORTag(64, b"ab"), cbor2.undefined, decimal.Decimal("1.50"), uuid.UUID(int=1), {1},
+        cbor2.CBORSimpleValue(9), cbor2.CBORTag(64, bytes(50_000)),
+    ],
+}  # fmt: skip
+UNCONVERTIBLE = {"msgpack": msgspec.Raw(b"\xa1\xff"), "cbor": cbor2.CBORTag(29, 0)}
+ODD_BYTES = [b"\0\0\0d", b"\xd4\5\0", b"\x81\xc0\1", b"\x81\x90\1", b"[1e999]", b"[89490200001234567890]", b"[" * 2000]
+
+
+def values(form):
+    leaves = st.sampled_from(ODD[form] + [UNCONVERTIBLE.get(form)]) | st.floats() | st.text(max_size=4)
+    return st.recursive(leaves, lambda inner: st.lists(inner, max_size=2) | st.fixed_dictionaries({"k": inner}))
+
+
+PAYLOADS = st.one_of(
+    *(st.tuples(st.just(form), values(form)) for form in ODD),
+    st.tuples(st.sampled_from(("centrifuge", "relay")), values("json")),
+    st.tuples(st.sampled_from(("mqtt", *kinds.CODECS)), st.sampled_from(ODD_BYTES) | st.binary(max_size=6)),
+)
+
+
+class Socket:
+    """A WebSocket client that exchanges values in the serializer ``form``."""
+
+    def __init__(self, door, path, subprotocol, form="json"):
+        self.door, self.form = door, form
+        self.transport = door.connect()
+        self.transport.feed(request_head(path, subprotocol))
+        self.transport.take()
+
+    def say(self, value):
+        self.transport.feed(client_frame(TEXT if self.form == "json" else BINARY, DUMP[self.form](value), MASK))
+
+    def frames(self):
+        self.door.turn()
+        return [data for opcode, data in frames_of(self.transport.take()) if opcode in (TEXT, BINARY)]
+
+    def heard(self):
+        return [LOAD[self.form](each) for each in self.frames()]
+
+
+class PayloadTests(SynchronousTestCase):
+    def setUp(self):
+        self.node = EventsNode()
+        self.core = self.node.core
+        self.door = Door("relay", "mqtt", "wamp", "centrifuge", "websocket", "http")
+        self.door.listener_context.gate = self.core.gate
+
+    def wamp(self, form, *request):
+        client = Socket(self.door, "/ws", f"wamp.2.{form}", form)
+        client.say([1, "realm1", {"roles": ROLES}])
+        if request:
+            client.say(request)
+        self.core.clock.advance(0)
+        client.first = client.heard()[2:]
+        return client
+
+    def everybody(self, name):
+        """Return a subscriber of ``name`` for each protocol, with those that convert bodies first."""
+        clients = {form: self.wamp(form, 32, 1, {}, name) for form in ("msgpack", "cbor", "json")}
+        clients["centrifuge"] = client = Socket(self.door, "/connection/websocket", "")
+        client.say({"id": 1, "connect": {}})
+        client.say({"id": 2, "subscribe": {"channel": name.replace(".", ":")}})
+        clients["relay"] = client = Socket(self.door, "/ws", kinds.SUBPROTOCOL_JSON)
+        client.say({"kind": "hello", "body": {}})
+        client.say({"kind": "subscribe", "name": name, "seq": 1})
+        transports = {key: each.transport for key, each in clients.items()}
+        transports["mqtt"] = self.door.connect()
+        transports["mqtt"].feed(mqtt.connect("c") + mqtt.subscribe(1, name.replace(".", "/")))
+        transports["events"] = self.node.ask(f"?channel={name}").transport
+        return clients, transports
+
+    def take(self, transports):
+        self.node.turn()
+        self.door.turn()
+        return {key: each.take() for key, each in transports.items()}
+
+    @runs(40)
+    @given(st.lists(PAYLOADS, min_size=1, max_size=6), st.sampled_from(("news.a", "kept.a")))
+    @example([(form, each) for form in ODD for each in ODD[form]], "news.a")
+    @example([(form, each) for form in ("centrifuge", "relay") for each in ODD["json"]], "news.a")
+    @example([(codec, each) for codec in ("mqtt", *kinds.CODECS) for each in ODD_BYTES], "kept.a")
+    def test_any_payload_from_any_protocol_to_all_protocols(self, payloads, name):
+        self.setUp()
+        clients, transports = self.everybody(name)
+        native = self.core.guest("native")
+        native.send(kinds.SUBSCRIBE, name)
+        for sender, value in payloads:
+            self.take(transports)
+            native.take()
+            if sender in DUMP:
+                clients[sender].say([16, 2, {"acknowledge": True, "exclude_me": False}, name, [value]])
+            elif sender == "centrifuge":
+                clients[sender].say({"id": 3, "publish": {"channel": name.replace(".", ":"), "data": value}})
+            elif sender == "relay":
+                clients[sender].say({"kind": "publish", "name": name, "body": value})
+            elif sender == "mqtt":
+                transports[sender].feed(mqtt.publish(name.replace(".", "/"), value))
+            else:
+                native.send(kinds.PUBLISH, name, value, codec=sender)
+            got = self.take(transports)
+            if sender in UNCONVERTIBLE and DUMP[sender](UNCONVERTIBLE[sender]) in DUMP[sender](value):
+                self.assertTrue(got[sender])
+            else:
+                self.assertEqual(len([each for each in native.take() if each.kind == kinds.EVENT]), 1)
+                self.assertEqual([key for key in ("relay", "mqtt", "events") if not got[key]], [])
+            native.send(kinds.PUBLISH, name, "marker")
+            self.assertEqual([key for key, data in self.take(transports).items() if b"marker" not in data], [])
+
+    def test_same_serializer_gets_the_same_event(self):
+        for form in ("msgpack", "cbor"):
+            sender, receiver = self.wamp(form), self.wamp(form, 32, 1, {}, "news.a")
+            for value in ODD[form]:
+                sender.say([16, 1, {}, "news.a", [value], {"k": value}])
+                (frame,) = receiver.frames()
+                self.assertTrue(frame.endswith(DUMP[form]([[value], {"k": value}])[1:]), value)
+
+    def test_undefined_arguments_are_not_forwarded(self):
+        sender, receiver = self.wamp("cbor"), self.wamp("cbor", 32, 1, {}, "news.a")
+        sender.say([16, 1, {}, "news.a", cbor2.undefined, {1: 2}])
+        sender.say([16, 1, {}, "news.a", [{1: 2}], cbor2.undefined])
+        self.assertEqual([each[4:] for each in receiver.heard()], [[[], {1: 2}], [[{1: 2}]]])
+
+    def test_same_serializer_gets_the_same_call_result_and_error(self):
+        self.core = WampNode().core
+        self.door.listener_context.gate = self.core.gate
+        value = {1: math.inf}
+        for form in ("msgpack", "cbor"):
+            caller, callee = self.wamp(form), self.wamp(form, 64, 1, {}, form)
+            for head in ([70], [8, 68]):
+                caller.say([48, 1, {}, form, [value]])
+                (invocation,) = callee.heard()
+                callee.say([*head, invocation[1], {}, *["app.failed"] * (head[0] == 8), [value]])
+                self.assertEqual((invocation[-1], caller.heard()[0][-1]), ([value], [value]))
+
+    def test_unconvertible_payload_fails_its_call(self):
+        self.core = WampNode().core
+        self.door.listener_context.gate = self.core.gate
+        for form, value in UNCONVERTIBLE.items():
+            caller, callee = self.wamp(form), self.wamp(form, 64, 1, {}, form)
+            caller.say([48, 1, {}, form, [value]])
+            caller.say([48, 2, {}, form])
+            callee.say([70, callee.heard()[0][1], {}, [value]])
+            self.assertEqual([each[:3] for each in caller.heard()], [[8, 48, 1], [8, 48, 2]])
+        caller, callee = self.wamp("msgpack"), self.wamp("json", 64, 1, {}, "large")
+        caller.say([48, 1, {}, "large"])
+        callee.say([70, callee.heard()[0][1], {}, [2**70]])
+        self.assertEqual([each[:3] for each in caller.heard()], [[8, 48, 1]])
+
+    def test_original_is_retained_but_cannot_be_forged(self):
+        self.wamp("cbor", 16, 1, {"retain": True}, "kept.a", [{1: math.inf}])
+        receiver = self.wamp("cbor", 32, 1, {"get_retained": True}, "kept.a")
+        self.assertEqual(receiver.first[0][-1], [{1: math.inf}])
+        self.core.guest().send(kinds.PUBLISH, "kept.a", 1, metadata={"wamp.cbor": "gYH3"})
+        self.assertEqual(receiver.heard()[0][-1], [1])
+
+    def test_retained_value_that_cannot_be_encoded_holds_no_read_slot(self):
+        publisher = self.core.guest()
+        publisher.send(kinds.PUBLISH, "room.1", b"[89490200001234567890]", codec=kinds.JSON, flags=kinds.RETAINED)
+        publisher.send(kinds.PUBLISH, "room.2", "other", flags=kinds.RETAINED)
+        for _ in range(self.core.config.history.recoveries_max + 1):
+            client = self.wamp("msgpack", 32, 1, {"match": "prefix", "get_retained": True}, "room.")
+            self.assertEqual([each[-1] for each in client.first], [["other"]])
+            client.transport.lose()
+
+    def test_bug_in_an_encoder_affects_only_its_protocol(self):
+        _, transports = self.everybody("news.a")
+        self.take(transports)
+        self.patch(serializers.MsgPackSerializer, "tail", lambda self, parts: 1 / 0)
+        self.core.guest().send(kinds.PUBLISH, "news.a", "marker")
+        self.assertEqual([key for key, data in self.take(transports).items() if not data], ["msgpack", "cbor"])
+        self.assertTrue(self.flushLoggedErrors(ZeroDivisionError))
+
+    def test_leading_zero_byte_arrives_as_bytes(self):
+        clients, transports = self.everybody("news.a")
+        self.take(transports)
+        transports["mqtt"].feed(mqtt.publish("news/a", b"\0\0\0d"))
+        self.core.guest().send(kinds.PUBLISH, "news.a", b"\0\0\0d", codec=kinds.TEXT)
+        self.assertEqual([each[-1] for each in clients["json"].heard()], [["\0AAAAZA=="]] * 2)
+        self.assertEqual([each[-1] for each in clients["cbor"].heard()], [[b"\0\0\0d"]] * 2)
+
+    def test_repair_changes_only_invalid_values(self):
+        value = ["\ud83d", "😀", "\\ud83d", 'a "NaN', math.nan, -math.inf]
+        self.assertEqual(json.loads(repaired(json.dumps(value).encode())), ["\ufffd", *value[1:4], None, None])
+
+    def test_anonymous_authid_is_the_same_everywhere(self):
+        node = WampNode()
+        one, other = node.client(), node.client()
+        authid = one.welcome["authid"]
+        self.assertEqual(other.ask(48, {}, "wamp.session.get", [one.session])[3][0]["authid"], authid)
+        one.subscribe("a")
+        for option, count in (("eligible_authid", 1), ("exclude_authid", 0)):
+            other.say(16, 9, {option: [authid]}, "a")
+            self.assertEqual(len(one.heard()), count)
+
+    def test_large_tag_filter_is_rejected(self):
+        guest = self.core.guest()
+        seq = guest.send(kinds.SUBSCRIBE, "news.a", {"tags": {"k": "x" * 10_000}}, seq=5)
+        self.assertIn(b"limits.metadata_bytes_max", guest.answer(seq).body)
