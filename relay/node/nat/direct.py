@@ -9,6 +9,7 @@ import hmac
 import secrets
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +18,7 @@ from msgspec import structs
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
 from relay.config import Config, Listener
 from relay.config.direct import Turn
@@ -32,6 +34,7 @@ from relay.node.process.fd_limit import at_most_half
 from relay.node.service import NodeService, NodeServices
 from relay.protocols.datagram.demux import DatagramDemuxRegistry
 from relay.protocols.datagram.sockets import datagram_address
+from relay.util.log_throttle import LogThrottle
 from relay.wire.signaling import Credentials
 
 if TYPE_CHECKING:
@@ -39,6 +42,8 @@ if TYPE_CHECKING:
     from relay.protocols.stun.turn_relays import RelayPortPool
 
 ID_BYTES = 9
+
+log = Logger()
 
 
 class DirectPathService(NodeService):
@@ -110,7 +115,8 @@ class DirectPathService(NodeService):
             return
         self._relays = RelayPortPool(self._node.reactor, self.demuxes.numbers)
         self._relays.start()
-        self.turn = TurnServer(config, secret, self._relays, self._node.reactor.seconds, time.time)
+        on_quota = partial(_log_quota, LogThrottle(self._node.reactor))
+        self.turn = TurnServer(config, secret, self._relays, self._node.reactor.seconds, time.time, on_quota)
 
     def _stop_turn(self) -> None:
         if self.turn is not None and self._relays is not None:
@@ -176,3 +182,12 @@ class DirectCollector(Collector):
         for code, count in turn.refused.items():
             refused.add_metric([str(code)], count)
         yield from (dropped, refused)
+
+
+def _log_quota(throttle: LogThrottle, username: str) -> None:
+    if throttle.allows("quota"):
+        log.warn(
+            "refused a TURN allocation for {username!r}: direct.turn.allocations_per_user_max or "
+            "allocations_per_realm_max is reached",
+            username=username,
+        )

@@ -13,10 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
-from types import SimpleNamespace
-from typing import Any, Final, Protocol, cast
-
-from twisted.logger import Logger
+from typing import Any, Final, Protocol
 
 from relay.config.direct import Turn
 from relay.errors import RemoteProtocolError
@@ -26,9 +23,6 @@ from relay.nat.ice.stun import Place, StunMessage
 from relay.nat.ice.turn import accounts as accounts
 from relay.nat.ice.turn.allocation import Allocation, ChannelBinding, ClientTransport, RelayedPort, RelayState
 from relay.nat.ice.turn.peer_policy import PeerPolicy, Verdict
-from relay.util.log_throttle import LogThrottle, SecondsClock
-
-log = Logger()
 
 LIFETIME_S: Final = 600
 LIFETIME_S_MAX: Final = 3600
@@ -83,7 +77,8 @@ class _Refusal(Exception):
 class TurnServer:
     """Manages TURN allocations. ``refused`` counts rejected requests by error code.
 
-    ``wall`` returns Unix time, for credentials. ``clock`` is used for all other timing.
+    ``wall`` returns Unix time, for credentials. ``clock`` is used for all other timing. ``on_quota`` is called with
+    the username when an allocation is refused because of a quota.
     """
 
     def __init__(
@@ -93,11 +88,12 @@ class TurnServer:
         machine: RelayAllocator,
         clock: Callable[[], float],
         wall: Callable[[], float],
+        on_quota: Callable[[str], None] = lambda username: None,
     ) -> None:
         self.traffic = RelayState()
         self.accounts = accounts.Accounts(config, clock)
         self.refused = dict.fromkeys(REASONS, 0)
-        self._quota_log = LogThrottle(cast(SecondsClock, SimpleNamespace(seconds=clock)))
+        self._on_quota = on_quota
         self._config = config
         self._secret = secret
         self._allocator = machine
@@ -256,12 +252,8 @@ class TurnServer:
         if not opened:
             for each in taken:
                 self.accounts.give_back(each)
-            if len(taken) < count and self._quota_log.allows("quota"):
-                log.warn(
-                    "refused a TURN allocation for {username!r}: direct.turn.allocations_per_user_max or "
-                    "allocations_per_realm_max is reached",
-                    username=requested[stun.USERNAME],
-                )
+            if len(taken) < count:
+                self._on_quota(requested[stun.USERNAME])
             raise _Refusal(508 if len(taken) == count else 486)
         named = stun.written(host if six else config.public_address or host)
         return [(relay, (named, port), account) for (relay, port), account in zip(opened, taken, strict=True)]
