@@ -1,7 +1,7 @@
 """Centrifugo's HTTP API, implemented with relay's admin operations so that its client libraries work unchanged.
 
     POST /api/METHOD  {…}                            ─▶  {"result": {…}}  or  {"error": {"code": 103, "message": …}}
-    POST /api         {"method": …, "params": {…}}   the legacy format, with one command per line
+    POST /api         {"method": …, "params": {…}}   the legacy format, with one command per line or a list of them
 
 Channel names are translated as for Centrifuge clients (``relay.dialects.centrifuge.channels``): ``news:today`` becomes
 ``news.today``.
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from fnmatch import fnmatchcase
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
@@ -91,7 +91,12 @@ class StreamPosition(msgspec.Struct, frozen=True):
     epoch: str = ""
 
 
-_wanted: Final = msgspec.json.Decoder(ApiParams).decode
+_fields: Final = msgspec.json.Decoder(dict[str, Raw] | tuple[()] | None).decode
+"""Decodes a JSON object. PHP writes an empty one as ``[]``, and Go as ``null``."""
+_Commands = Annotated[list[Raw], msgspec.Meta(max_length=messages.MANY_MAX)]
+_PAYLOADS: Final = ("data", "params", "commands")
+_ALIASES: Final = {"clientwhitelist": "whitelist", "session": "client"}
+"""gocent's name for the whitelist, and Centrifugo's second way to select one connection."""
 Method = Callable[["CentrifugoMethods", ApiParams, Caller], Awaitable[Json]]
 
 
@@ -252,7 +257,8 @@ class CentrifugoMethods:
         if len(wanted.commands) > messages.MANY_MAX:
             raise ApiError(106, f"at most {messages.MANY_MAX} commands in a batch")
         replies: list[Json] = []
-        for command in wanted.commands:
+        for entry in wanted.commands:
+            command = {name: each for name, each in entry.items() if bytes(each) != b"null"} or entry
             method, data = next(iter(command.items()), ("", Raw(b"")))
             if method not in METHODS or method == "batch" or len(command) != 1:
                 replies.append({"error": codes.error(codes.BAD_REQUEST, f"{method!r} is not allowed in a batch")})
@@ -292,13 +298,15 @@ class CentrifugoApi:
         ]  # fmt: skip
 
     async def _answer(self, request: Request) -> Response:
+        method = request.rest.rstrip("/")
+        if not method:
+            return await self._old(request)
         caller = await self._caller(request)
         data = await request.read()
-        method = request.rest
         if method not in METHODS:
             raise HttpError(HTTPStatus.NOT_FOUND, f"there is no method {method!r}; there are {', '.join(METHODS)}")
         try:
-            msgspec.json.decode(data or b"{}", type=dict[str, Raw])
+            _fields(data or b"{}")
         except DECODE_ERRORS as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not a JSON object: {error}") from None
         said = await self._methods.execute(method, data, caller)
@@ -311,23 +319,51 @@ class CentrifugoApi:
         return Response(msgspec.json.encode(said), status, [JSON, NO_STORE])
 
     async def _old(self, request: Request) -> Response:
-        """Handle the legacy format, which has one command per line of the body and one reply per line."""
+        """Handle the legacy format, in which commands and replies are written one per line or as a list."""
         caller = await self._caller(request)
         data = await request.read()
         lines = [data] if is_json(data) else data.split(b"\n", messages.MANY_MAX)
         answers = []
+        listed = data.lstrip().startswith(b"[")
         try:
+            if listed:
+                lines = [bytes(each) for each in msgspec.json.decode(data, type=_Commands)]
             wanted = [_wanted(line) for line in lines if line.strip()]
         except DECODE_ERRORS as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body has no commands: {error}") from None
         for each in wanted:
             params = b"{}" if isinstance(each.params, UnsetType) else bytes(each.params)
             answers.append(msgspec.json.encode(await self._methods.execute(each.method, params, caller)))
-        return Response(b"\n".join(answers), headers=[JSON, NO_STORE])
+        return Response(b"[%b]" % b",".join(answers) if listed else b"\n".join(answers), headers=[JSON, NO_STORE])
 
     async def _caller(self, request: Request) -> Caller:
         found = self._keys.backend_caller(request)
         return traced(found if isinstance(found, Caller) else await found, request)
+
+
+def _wanted(data: bytes) -> ApiParams:
+    """Decode parameters as leniently as Centrifugo does, which ignores the case of names and treats null as absent."""
+    payloads: Json = {}
+    options: Json = {}
+    for key, raw in dict(_fields(data) or {}).items():
+        name = key.lower()
+        if name in _PAYLOADS:
+            payloads[name] = raw
+        elif name in ApiParams.__struct_fields__ or name in _ALIASES:
+            if (value := msgspec.json.decode(raw)) not in (None, "", []):
+                options[_ALIASES.get(name, name)] = _loosened(value)
+    if "commands" in payloads:
+        payloads["commands"] = msgspec.json.decode(payloads["commands"], type=tuple[dict[str, Raw], ...] | None) or ()
+    return msgspec.structs.replace(msgspec.convert(options, ApiParams, strict=False), **payloads)
+
+
+def _loosened(value: Any) -> Any:
+    """Drop nulls, and turn integers such as user ids into text. Numeric parameters are converted back later."""
+    if isinstance(value, dict):
+        return {name: _loosened(each) for name, each in value.items() if each is not None}
+    if isinstance(value, list):
+        return [_loosened(each) for each in value]
+    return str(value) if type(value) is int else value
 
 
 def _error(number: int, text: str) -> Json:

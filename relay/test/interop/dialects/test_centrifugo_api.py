@@ -201,7 +201,7 @@ class BackEnds(SynchronousTestCase):
         self.assertEqual(self.raw("api/publish", command["params"])[0], 401)
         by = {"X_API_Key": KEY}
         self.assertEqual(self.raw("api/nothing", {}, **by)[0], 404)
-        for body in (b"{", b"[]", b"\xff"):
+        for body in (b"{", b"[1]", b"\xff"):
             self.assertEqual(self.raw("api/publish", body, **by)[0], 400)
         self.assertEqual(self.raw("api/publish", {"channel": 1}, **by)[1]["error"]["code"], 107)
         self.assertEqual(self.raw("api/publish", {"channel": "a"}, **by)[1]["error"]["code"], 107)

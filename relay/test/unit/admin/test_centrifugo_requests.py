@@ -1,0 +1,48 @@
+"""Tests that the Centrifugo API accepts requests in the forms that back-end libraries write."""
+
+from __future__ import annotations
+
+import json
+
+from relay.config import Api
+from relay.node.compat.centrifuge import api
+from relay.test.support.fixtures.api import ApiCase, key
+from relay.test.support.fixtures.http import Talk
+
+
+class RequestTests(ApiCase):
+    def post(self, path, body):
+        self.use(Api(keys=(key("k", role="operate"),)))
+        routes = api.CentrifugoApi(self.dispatcher, self.api.keys, 2**21, self.core.hub.wall).routes()
+        head = f"POST {path} HTTP/1.1\r\nHost: x\r\nX-API-Key: k\r\nContent-Length: {len(body)}\r\n\r\n"
+        (answer,) = Talk(*routes, wheel=self.core.hub.wheel).ask((head + body).encode())
+        self.assertEqual(answer.status, 200, answer.body)
+        return json.loads(answer.body)
+
+    def test_empty_values_of_php_go_and_python(self):
+        for path, body in (
+            ("/api/channels", "[]"), ("/api/channels/", "null"), ("/api/channels", '{"pattern": null}'),
+            ("/api", '{"method": "channels", "params": []}'), ("/api/", '{"method": "channels", "params": null}'),
+        ):  # fmt: skip
+            self.assertEqual(self.post(path, body), {"result": {"channels": {}}}, (path, body))
+        body = '{"channel": "a", "data": [], "tags": [], "b64data": null, "idempotency_key": null}'
+        self.assertIn("result", self.post("/api/publish", body))
+
+    def test_list_of_commands(self):
+        replies = self.post("/api", '[{"method": "channels", "params": {}}, {"method": "stats", "params": {}}]')
+        self.assertEqual([list(each) for each in replies], [["result"], ["error"]])
+
+    def test_batch_with_unused_methods(self):
+        replies = self.post("/api/batch", '{"commands": [{"publish": null, "channels": []}], "parallel": null}')
+        self.assertEqual(replies, {"replies": [{"channels": {"channels": {}}}]})
+
+    def test_gocent_disconnect(self):
+        found = api._wanted(b'{"user": "a", "Disconnect": null, "ClientWhitelist": null}')
+        self.assertEqual(found, api.ApiParams(user="a"))
+        found = api._wanted(b'{"Disconnect": {"code": 4000, "reconnect": false}, "ClientWhitelist": ["c"]}')
+        self.assertEqual((found.disconnect.code, found.whitelist), (4000, ("c",)))
+
+    def test_numeric_ids_and_sessions(self):
+        found = api._wanted(b'{"user": 0, "client": "", "session": "s", "tags": {"n": 1}, "limit": -1, "data": 1.10}')
+        self.assertEqual((found.user, found.client, found.tags, found.limit), ("0", "s", {"n": "1"}, -1))
+        self.assertEqual(bytes(found.data), b"1.10")
