@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from relay.config import Config
 from relay.config.loader.error_messages import follows
+from relay.config.loader.file_notes import file_notes
 from relay.config.loader.load import review
 from relay.errors import ConfigError
 from relay.node.checks.config import problems
@@ -36,7 +37,13 @@ def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]
     found += [f"{file}: {each}" for each in more]
     if found:
         return found, []
-    return found, [*(message for message, _ in notes(config)), *noted, *ports(config)]
+    return found, [*file_notes(file), *(message for message, _ in notes(config)), *noted, *ports(config)]
+
+
+def conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
+    """Return the errors that ``examine`` finds in the settings themselves, ignoring secrets that are not available."""
+    config, _, places, _ = review(file, environ)
+    return [each for each in problems(config) if not any(follows(each, one) for one in places)]
 
 
 def _plugins(config: Config, file: str) -> list[str]:

@@ -3,6 +3,9 @@
     load             the entry points; also resolves secrets and compares configurations
     parsers          parses YAML, JSON and TOML
     env              applies ``RELAY_*`` environment variables
+    coercion         converts values such as ``2m`` and ``127.0.0.1:8080`` to their settings' types
+    invisible        finds invisible characters
+    file_notes       warns about what is valid but probably not meant
     paths            expands file paths
     schema           inspects the types of the settings
     error_messages   explains validation errors

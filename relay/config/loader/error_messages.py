@@ -1,7 +1,7 @@
 """Builds configuration error messages that give the location, the expected value and the closest valid name.
 
     relay.yaml:12: limits.frame_byte_max: there is no such setting; did you mean frame_bytes_max?
-    relay.yaml:14: timing.drain_s: expected a number of at least 0 …, got "10s"; write `drain_s: 10`
+    relay.yaml:14: timing.drain_s: expected a number of at least 0 …, got "soon"
     relay.yaml:3: listeners[0].protocols[1]: expected one of http, relay, websocket, got "websockets"; did you mean …
     RELAY_TIMING__DRAIN_S: timing.drain_s: expected a number of at least 0 and at most 31622400, got "soon"
 
@@ -20,6 +20,7 @@ import msgspec
 import msgspec.inspect as inspect
 
 from relay.config.loader import schema as shapes
+from relay.config.loader.invisible import escaped
 from relay.config.loader.redaction import masked
 from relay.config.loader.schema import Path, dotted
 from relay.config.loader.suggestions import HOSTS, PORTS, corrected_name, corrected_value, without_parts
@@ -47,7 +48,7 @@ def nearest(wrong: str, right: Iterable[str]) -> str:
 def shown(value: object) -> str:
     """Format ``value`` for an error message: truncated, on one line and with secrets masked."""
     try:
-        text = json.dumps(masked(value), ensure_ascii=False, default=str)
+        text = escaped(json.dumps(masked(value), ensure_ascii=False, default=str))
     except (TypeError, ValueError, RecursionError):  # YAML allows non-string keys and recursive lists
         text = f"a {type(value).__name__}"
     return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}…"
@@ -73,7 +74,7 @@ def explain(
     elif missing := _MISSING.fullmatch(what):
         what = f"{missing[1]} is missing"
     elif shape is not None:
-        line = "" if value is None else corrected_value(path, shape, value, _around(tree, path))
+        line = "" if value is None else corrected_value(path, shape, value)
         what = _expected(shape, value) + (f"; write `{line}`" if line else "")
     return f"{source(path)}: {dotted(path)}: {what}" if path else f"{source(path)}: {what}"
 

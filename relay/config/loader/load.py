@@ -21,6 +21,7 @@ import yaml
 from relay.config import Config, Listener
 from relay.config.loader import redaction
 from relay.config.loader import schema as shapes
+from relay.config.loader.coercion import coerced
 from relay.config.loader.env import override, variable_at
 from relay.config.loader.error_messages import explain, mend, not_one_of
 from relay.config.loader.parsers import Tree, parse_yaml, read_file, read_sent, read_text, said
@@ -116,7 +117,7 @@ def read_part(part: object, called: str, example: str, section: str, name: str |
             raise BadBody(f"{called}: {' '.join(str(error).split())}") from None
     if not isinstance(part, dict):
         raise BadBody(f"{called}: expected an object such as {example}")
-    tree = {section: part if name is None else [{"name": name, **part} if name else part]}
+    tree = coerced({section: part if name is None else [{"name": name, **part} if name else part]})
     try:
         return msgspec.convert(tree, Config)
     except msgspec.ValidationError as error:
@@ -199,7 +200,7 @@ def _whole(
             return source(place)
         return copy + ("" if (number := line(place)) is None else f":{number}")
 
-    return _over(_without_empty_sections(central, shapes.root()), own), either
+    return coerced(_over(_without_empty_sections(central, shapes.root()), own)), either
 
 
 def central_copy(data: str, key: str) -> str:
@@ -257,6 +258,7 @@ def _own(
     if isinstance(tree, dict):
         tree = _without_empty_sections(tree, shapes.root())
         overrides = override(tree, environ)
+        tree = coerced(tree)
 
     def source(place: Path) -> str:
         variable = variable_at(overrides, place)

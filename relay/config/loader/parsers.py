@@ -10,18 +10,20 @@ import json
 import re
 import tomllib
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path as FilePath
 from typing import Any, Final
 
 import yaml
 
+from relay.config.loader.invisible import cleaned, invisible_characters
 from relay.config.loader.redaction import masked_line
 from relay.config.loader.schema import Path
 from relay.config.types import Sent
 from relay.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
+LINES_LISTED_MAX: Final = 20
 _TAB: Final = "YAML is indented with spaces, and this line begins with a tab"
 _PLAINLY: Final = (
     ("the indentation of this line does not fit the lines above it", "expected <block end>"),
@@ -58,6 +60,7 @@ def read_file(path: str, tabs: list[str] | None = None) -> tuple[Tree, Line]:
 def _parsed(
     text: str, parse: Callable[[str], tuple[Tree, Line]], path: str, tabs: list[str] | None
 ) -> tuple[Tree, Line]:
+    _reject_invisible(text, parse, path)
     if tabs is not None and parse is _yaml:
         text = _without_tabs(text, path, tabs)
     try:
@@ -69,6 +72,32 @@ def _parsed(
     except RecursionError:
         raise ConfigError(f"{path}: nested too deeply") from None
     return ({} if tree is None else tree), line
+
+
+def _reject_invisible(text: str, parse: Callable[[str], tuple[Tree, Line]], path: str) -> None:
+    """Raise ``ConfigError`` if invisible characters break the syntax or change the names of settings."""
+
+    def outline(text: str) -> object:
+        try:
+            return _outline(parse(text)[0], iter(range(len(text))))
+        except (ConfigError, ValueError, OverflowError, RecursionError):
+            return ConfigError  # reported when the text is parsed for its values
+
+    if cleaned(text) == text:
+        return
+    written, meant = outline(text), outline(cleaned(text))
+    found = list(invisible_characters(text))
+    if (written != meant and meant is not ConfigError) or (found and written is ConfigError):
+        found = found or list(invisible_characters(text, everywhere=True))
+        raise ConfigError("\n".join(f"{path}:{number}: {message}" for number, message in found[:LINES_LISTED_MAX]))
+
+
+def _outline(tree: Tree, budget: Iterator[int]) -> object:
+    """Return the keys and nesting of ``tree`` without its values. ``budget`` limits the expansion of YAML aliases."""
+    if not isinstance(tree, dict | list):
+        return None
+    items = tree.items() if isinstance(tree, dict) else enumerate(tree)
+    return [(key, _outline(value, budget)) for (key, value), _ in zip(items, budget, strict=False)]
 
 
 def read_text(path: str, bytes_max: int, what: str) -> str:

@@ -1,10 +1,9 @@
 """Suggests corrected lines for common configuration errors.
 
     written                        suggested
-    address: 127.0.0.1:8080        address: tcp:8080:interface=127.0.0.1
     port: 8080   (a listener)      address: tcp:8080
-    protocols: relay               protocols: [relay]
-    drain_s: 10s                   drain_s: 10
+    protocols: http, mqtt          protocols: [http, mqtt]
+    realm: 7                       realm: '7'
     frame_bytes_max: …  (at top)   limits: {frame_bytes_max: …}
 """
 
@@ -30,16 +29,6 @@ PORTS: Final = ("port", "listen", "bind", "http_port", "tcp_port")
 HOSTS: Final = ("host", "interface", "ip", "bind_address")
 """Names that other servers use for the host in an address. ``PORTS`` has their names for the port."""
 
-_AMOUNT: Final = re.compile(r"([+-]?\d+(?:\.\d+)?)\s*([a-zA-Z]*)")
-_SECONDS: Final = {
-    "ms": 0.001, "s": 1, "sec": 1, "second": 1, "seconds": 1, "m": 60, "min": 60, "minute": 60, "minutes": 60,
-    "h": 3600, "hour": 3600, "hours": 3600, "d": 86_400, "day": 86_400, "days": 86_400,
-}  # fmt: skip
-_BYTES: Final = {
-    f"{letter}{end}": 1024**power for power, letter in enumerate(("", "k", "m", "g")) for end in ("", "b", "ib")
-}
-_TRUTH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
-
 
 def line_for(name: str, value: object) -> str:
     """Format ``name: value`` as one line of YAML. Return "" if it is too long for a hint."""
@@ -48,66 +37,19 @@ def line_for(name: str, value: object) -> str:
     return "" if "\n" in line or len(line) > LINE_CHARACTERS_MAX else line
 
 
-def corrected_value(path: Path, shape: inspect.Type, value: object, around: object) -> str:
-    """Return a corrected line for the invalid ``value`` at ``path``, or "" if there is no obvious correction.
-
-    ``around`` is the section or list that contains the value.
-    """
+def corrected_value(path: Path, shape: inspect.Type, value: object) -> str:
+    """Return a corrected line for the invalid ``value`` at ``path``, or "" if there is no obvious correction."""
     name = next((step for step in reversed(path) if isinstance(step, str)), "")
     if not name or shapes.is_secret(shape):
         return ""
-    if name in ("address", "listen") and (address := endpoint_for(value)):
-        return line_for(name, address)
     if path[:1] == ("listeners",) and len(path) <= 2 and (address := endpoint_for(value)):
         return line_for("- address" if len(path) == 2 else "listeners: [{address", address) + "}]" * (len(path) == 1)
     for each in shapes.choices(shape):
-        meant = _meant(name, each, value)
-        if meant is not None and isinstance(around, list):
-            items = ((_meant(name, each, item), item) for item in around)
-            return line_for(name, [item if better is None else better for better, item in items])
-        if meant is not None:
-            return line_for(name, meant)
+        if isinstance(each, inspect.StrType) and isinstance(value, int | float) and each.pattern is None:
+            return line_for(name, str(value)) if name == path[-1] else f"'{value}'"
+        if isinstance(each, inspect.VarTupleType) and isinstance(value, str) and not shapes.section(each.item_type):
+            return line_for(name, re.findall(r"[^\s,\[\]]+", value))
     return ""
-
-
-def _meant(name: str, shape: inspect.Type, value: object) -> object | None:
-    """Convert ``value`` to the type ``shape``, or return None if that is not possible."""
-    match shape:
-        case inspect.BoolType():
-            return _TRUTH.get(str(value).lower())
-        case inspect.IntType() | inspect.FloatType():
-            return _number(name, shape, value)
-        case inspect.StrType() if isinstance(value, int | float) and shape.pattern is None:
-            return str(value)
-        case inspect.VarTupleType() if not isinstance(value, dict | list):
-            item = shapes.choices(shape.item_type)[0]
-            if isinstance(item, inspect.LiteralType):
-                return [value] if value in item.values else None
-            return [value] if isinstance(item, inspect.StrType) and isinstance(value, str) else None
-    return None
-
-
-def _number(name: str, shape: inspect.IntType | inspect.FloatType, value: object) -> float | None:
-    """Parse a number with a unit, such as ``10s`` or ``1mb``, and convert it to the setting's unit."""
-    found = _AMOUNT.fullmatch(value.strip()) if isinstance(value, str) else None
-    if found is None:
-        return None
-    words = name.split("_")
-    unit = found[2].lower()
-    if "bytes" in words:
-        factor: float | None = _BYTES.get(unit)
-    elif "ms" in words:
-        factor = _SECONDS[unit] * 1000 if unit in _SECONDS else None if unit else 1
-    else:
-        factor = _SECONDS.get(unit) if "s" in words and unit else None if unit else 1
-    if factor is None:
-        return None
-    number = float(found[1]) * factor
-    whole = int(number) if number == int(number) else None
-    least = shape.ge if shape.ge is not None else shape.gt if shape.gt is not None else number
-    if number < least or number == shape.gt or (shape.le is not None and number > shape.le):
-        return None
-    return whole if whole is not None else None if isinstance(shape, inspect.IntType) else number
 
 
 # --- misplaced settings -------------------------------------------------------------------------------------------
@@ -133,6 +75,10 @@ def corrected_name(path: Path, beside: Any) -> str:
         return "it belongs to the top level: write it without indentation"
     places = [f"each of {each[:-2]}" if each.endswith("[]") else each or "the top level" for each in homes]
     where = f"it belongs to {' or '.join(places)}"
+    if len(homes) > 1 and len(path) > 1 and (parent := shapes.section(shapes.at(path[:-1]) or shapes.root())):
+        # Several sections have this name, so it is more likely a guess than a misplaced setting.
+        names = ", ".join(each.encode_name for each in parent.fields)
+        return f"the settings of {shapes.dotted(path[:-1])} are {names}"
     if len(homes) > 1 or "[" in homes[0]:
         return where
     first, *inner = homes[0].split(".")

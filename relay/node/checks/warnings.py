@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from twisted.logger import Logger
 
 from relay.config import Config, Listener
+from relay.config.loader.file_notes import file_notes
 from relay.core.auth.chain import (
     IF_ALONE,
     KINDS,
@@ -21,13 +22,20 @@ from relay.core.auth.chain import (
 from relay.core.authorization import explicit_patterns
 from relay.core.hub import PRIVATE
 from relay.core.permissions import Permissions
+from relay.errors import ConfigError
+from relay.node.checks.patterns import foreign_wildcards
 from relay.node.endpoints import endpoint
 
 log = Logger(namespace="relay.node.advice")
 
 
-def advise(config: Config) -> None:
-    """Log each note about ``config``."""
+def advise(config: Config, path: str | None = None) -> None:
+    """Log each note about ``config``, and about the file at ``path`` from which it was read."""
+    try:
+        for sentence in file_notes(path) if path else ():
+            log.warn("{path}: {sentence}", path=path, sentence=sentence)
+    except ConfigError as error:  # the file has changed since it was loaded
+        log.warn("{error}", error=str(error))
     for sentence, serious in notes(config):
         say = log.warn if serious else log.info
         say("{sentence}", sentence=sentence)
@@ -40,7 +48,7 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     if _proofs(config):
         for sentence in anonymous_name_warnings(config, _proofs(config)[0]):
             yield sentence, True
-    for sentence in _private_channels(config):
+    for sentence in (*_private_channels(config), *foreign_wildcards(config)):
         yield sentence, True
     # If every client must authenticate, only ``/metrics`` is exposed.
     anonymous = any(anonymous_on(config, each).enabled for each in config.listeners)

@@ -197,7 +197,7 @@ class Node(RelayService):
         """Finish start-up once the reactor runs: log warnings, print the banner and tune garbage collection."""
         assert self.parts is not None
         log.info("node {node} is running (pid {pid})", node=self.parts[CoreService].node_id, pid=os.getpid())
-        advise(self.config)
+        advise(self.config, self.path)
         if not COMPILED:
             log.info(WITHOUT_EXTENSION)
         for file in unreadable_certificates(self.config):

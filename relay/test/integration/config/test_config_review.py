@@ -66,21 +66,11 @@ class CorrectionTests(ReviewCase):
     def test_each_kind_of_error_gets_a_correction(self) -> None:
         """One of each kind."""
         for text, line in (
-            ("listeners: [{address: '127.0.0.1:8080'}]", "address: tcp:8080:interface=127.0.0.1"),
-            ("listeners: [{address: 8080}]", "address: tcp:8080"),
             ("listeners:\n- 127.0.0.1:8080", "- address: tcp:8080:interface=127.0.0.1"),
             ("listeners: 8080", "listeners: [{address: tcp:8080}]"),
-            ("listeners: [{address: 'tcp:localhost:8080'}]", "address: tcp:8080:interface=127.0.0.1"),
-            ("listeners: [{address: '127.0.0.1:8080', protocol: relay}]", "address: tcp:8080:interface=127.0.0.1"),
-            ("listeners: [{address: 'http://localhost:8080/'}]", "address: tcp:8080:interface=127.0.0.1"),
             ("listeners:\n- port: 8080\n  host: 127.0.0.1", "address: tcp:8080:interface=127.0.0.1"),
             ("port: 8080", "listeners: [{address: 'tcp:8080', protocols: [http, websocket]}]"),
-            ("listeners: [{address: 'unix:a', protocols: relay}]", "protocols: [relay]"),
-            ("timing: {drain_s: 10s}", "drain_s: 10"),
-            ("timing: {drain_s: 2 min}", "drain_s: 120"),
-            ("limits: {frame_bytes_max: 1MiB}", "frame_bytes_max: 1048576"),
-            ("limits: {channels_max: '5'}", "channels_max: 5"),
-            ("auth: {allow_anonymous: 'yes'}", "allow_anonymous: true"),
+            ("listeners: [{address: 'unix:a', protocols: 'relay, mqtt'}]", "protocols: [relay, mqtt]"),
             ("frame_bytes_max: 2048", "limits: {frame_bytes_max: 2048}"),
             ("limits: {password_scrypt: x}", ""),
         ):
@@ -115,7 +105,7 @@ class AllAtOnceTests(ReviewCase):
         sentences = self.told(text)
         for words in (
             "2: limits.frame_byte_max", '3: limits.channels_max: expected a whole number above 0, got "many"',
-            "address: tcp:8080:interface=127.0.0.1", "address: tcp:9000", "did you mean http?",
+            "address: tcp:9000", "did you mean http?",
             "the variable NOT_SET is not set", "there is no reactor 'epol'",
         ):  # fmt: skip
             self.assertTrue(any(words in each for each in sentences), (words, sentences))

@@ -88,7 +88,7 @@ class FileTests(ConfigCase):
             self.sentence("a: 1\n--- {}\n"),
             "FILE:2: expected a single document in the stream, but found another document",
         )
-        self.assertIn("special characters are not allowed", self.sentence("a: \0"))
+        self.assertIn("invisible character (U+0000, control character)", self.sentence("a: \0"))
 
     def test_duplicate_key_is_rejected(self):
         """A name given twice is refused in every format, on every level."""
@@ -157,14 +157,13 @@ class SentenceTests(ConfigCase):
             ("limits: {channels_max: true}", "limits.channels_max: expected a whole number above 0, got true"),
             ("timing: {drain_s: soon}", "timing.drain_s: expected a number of at least 0 and at most 31622400 or "
              'null, got "soon"'),
-            ("auth: {allow_anonymous: 1}", "auth.allow_anonymous: expected true or false, got 1; write "
-             "`allow_anonymous: true`"),
+            ("auth: {allow_anonymous: 2}", "auth.allow_anonymous: expected true or false, got 2"),
             ("data: 5", "data: expected text that is not empty, got 5; write `data: '5'`"),
             ("data: 2020-01-01", 'data: expected text that is not empty, got "2020-01-01"'),
-            ("addresses: a", 'addresses: expected a list, got "a"; write `addresses: [a]`'),
-            ("due_cluster: {role: gate, address: a, peers: [{id: a, address: a, routes: [1, '60', '61']}]}",
+            ("addresses: a, b", 'addresses: expected a list, got "a, b"; write `addresses: [a, b]`'),
+            ("due_cluster: {role: gate, address: a, peers: [{id: a, address: a, routes: [1, '60s', '61']}]}",
              "due_cluster.peers[0].routes[1]: expected a whole number of at least -2147483648 and at most 2147483647, "
-             'got "60"; write `routes: [1, 60, 61]`'),
+             'got "60s"'),
             ("limits: 5", "limits: expected a section of settings, got 5"),
             ("listeners: [{address: a, tls: 5}]", "listeners[0].tls: expected a section of settings or null, got 5"),
             ("listeners:", "listeners: expected a list, got null"),

@@ -1,0 +1,119 @@
+"""Converts values from the way people type them to the types of their settings, before validation.
+
+    written                     read as
+    address: 127.0.0.1:8080     tcp:8080:interface=127.0.0.1
+    drain_s: 2m                 120
+    channels_max: "200"         200
+    level: INFO                 info
+    metrics: off                "off", although YAML reads it as false
+    protocols: mqtt             [mqtt]
+
+A value that is ambiguous, or that would be invalid after conversion, is left alone, so that the error quotes it as it
+was written. Numbers are not converted to text, because YAML has already lost digits of ``007`` and ``1.10``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+import msgspec.inspect as inspect
+
+from relay.config.addresses import host_and_port
+from relay.config.cluster import Cluster, ClusterPeer
+from relay.config.endpoints import endpoint_for
+from relay.config.listener import Listener
+from relay.config.loader import schema
+from relay.config.loader.parsers import Tree
+from relay.config.mesh import Mesh
+from relay.config.quantities import quantity
+from relay.config.redis import Redis
+
+_TRUTH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
+_SYNONYMS: Final = {"warning": "warn", "false": "off", "true": "on"}
+_PLAIN_SCHEME: Final = re.compile(r"\A(?:(?:tcp|http|ws|mqtt)://|tcp:(?=[^/]*:\d+\Z))")
+"""Matches the prefixes that can be dropped. ``https://`` cannot, because the listener would silently lack TLS."""
+_ENDPOINT_TYPES: Final = ("tcp", "tcp6", "tls", "ssl", "unix")
+
+
+def coerced(value: Tree, shape: inspect.Type | None = None, name: str = "") -> Tree:
+    """Return a copy of ``value`` that is converted to ``shape`` where possible. The default is the whole configuration.
+
+    ``name`` is the name of the setting, which determines its unit.
+    """
+    shape = shape or schema.root()
+    if isinstance(value, dict):
+        section = schema.section(shape)
+        found = {key: _child(each, shape, key, key) for key, each in value.items()}
+        if section is not None and section.cls in _ENDPOINTS:
+            key, convert = _ENDPOINTS[section.cls]
+            if key in found:
+                found[key] = convert(str(found[key]), found) or found[key]
+        return found
+    if isinstance(value, list):
+        return [_child(each, shape, 0, name) for each in value]
+    choices = schema.choices(shape)
+    if value is None or any(isinstance(each, inspect.StrType | inspect.AnyType) for each in choices):
+        return value
+    return next((found for each in choices if (found := _scalar(value, each, name)) is not None), value)
+
+
+def _child(value: Tree, parent: inspect.Type, step: str | int, name: str) -> Tree:
+    shape = schema.child(parent, step)
+    return value if shape is None else coerced(value, shape, name)
+
+
+def _scalar(value: Tree, shape: inspect.Type, name: str) -> Tree:
+    """Convert ``value`` to ``shape``, or return None if that is not possible."""
+    word = str(value).strip().lower()
+    match shape:
+        case inspect.BoolType():
+            return _TRUTH.get(word)
+        case inspect.IntType() | inspect.FloatType():
+            number = quantity(name, str(value))
+            return number if number is not None and _fits(number, shape) else None
+        case inspect.LiteralType():
+            allowed = {str(each).lower(): each for each in shape.values}
+            return allowed.get(word, allowed.get(_SYNONYMS.get(word, "")))
+        case inspect.VarTupleType() if isinstance(value, str) and re.fullmatch(r"[^\s,\[\]]+", value):
+            if isinstance(schema.choices(shape.item_type)[0], inspect.StrType | inspect.LiteralType):
+                return [coerced(value, shape.item_type, name)]
+    return None
+
+
+def _fits(number: float, shape: inspect.IntType | inspect.FloatType) -> bool:
+    return (
+        (isinstance(number, int) or isinstance(shape, inspect.FloatType))
+        and (shape.ge is None or number >= shape.ge)
+        and (shape.gt is None or number > shape.gt)
+        and (shape.le is None or number <= shape.le)
+    )
+
+
+def _server_endpoint(text: str, section: dict[str, Tree]) -> str:
+    """Convert ``[HOST:]PORT`` to the endpoint string to listen on, or return "" if it is something else."""
+    plain = _PLAIN_SCHEME.sub("", text.strip())
+    if ("://" in plain and not plain.startswith("udp://")) or re.match(r"\d+:", plain):
+        return ""
+    datagrams = section.get("transport") in ("kcp", "udp", "quic") and "://" not in plain
+    return endpoint_for(f"udp://{plain}" if datagrams else plain)
+
+
+def _client_endpoint(text: str, section: dict[str, Tree]) -> str:
+    """Convert ``HOST:PORT`` to the endpoint string to connect to, or return "" if it is something else."""
+    try:
+        host, port = host_and_port(text)
+    except ValueError:
+        return ""
+    return "" if host in _ENDPOINT_TYPES else "tcp:{}:{}".format(host.replace(":", "\\:"), port)
+
+
+_ENDPOINTS: Final[dict[type, tuple[str, Callable[[str, dict[str, Tree]], str]]]] = {
+    Listener: ("address", _server_endpoint),
+    Cluster: ("listen", _server_endpoint),
+    Mesh: ("listen", _server_endpoint),
+    ClusterPeer: ("address", _client_endpoint),
+    Redis: ("address", _client_endpoint),
+}
+"""The setting of each section that holds a Twisted endpoint string, and the function that converts to one."""

@@ -1,0 +1,44 @@
+"""Warnings about the way a valid file is written, which cannot be derived from the loaded ``Config``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import yaml
+
+from relay.config.loader import schema
+from relay.config.loader.invisible import invisible_characters
+from relay.config.loader.parsers import FILE_BYTES_MAX, read_file, read_text
+
+
+def file_notes(path: str) -> Iterator[str]:
+    """Yield a message for each thing in the file that is probably not meant. Raises ``ConfigError``."""
+    text = read_text(path, FILE_BYTES_MAX, path)
+    if not read_file(path)[0]:
+        yield "the file has no settings, so all defaults apply: no authentication, and listeners on 127.0.0.1 only"
+    elif path.lower().endswith((".yaml", ".yml")):
+        for number, message in invisible_characters(text):
+            yield f"line {number}: {message}, or put the value in quotes if it belongs there"
+        yield from _bare_sections(yaml.compose(text, yaml.SafeLoader), ())
+
+
+def _bare_sections(node: yaml.Node | None, path: schema.Path) -> Iterator[str]:
+    """Warn about optional sections with nothing after the colon, which look enabled but are not."""
+    shape = schema.at(path)
+    if node is None or shape is None:
+        return
+    if isinstance(node, yaml.MappingNode):
+        for key, value in node.value:
+            yield from _bare_sections(value, (*path, str(key.value)))
+    elif isinstance(node, yaml.SequenceNode):
+        for index, value in enumerate(node.value):
+            yield from _bare_sections(value, (*path, index))
+    elif node.value == "" and len(schema.choices(shape)) > 1 and not schema.is_secret(shape):
+        section, name = schema.section(shape), path[-1]
+        if section is not None:
+            required = ", ".join(each.encode_name for each in section.fields if each.required)
+            remedy = f"Give it {required}" if required else f"Write `{name}: {{}}` to enable it with its defaults"
+            yield (
+                f"line {node.start_mark.line + 1}: {schema.dotted(path)} has no value, which is the same as leaving it "
+                f"out. {remedy}, or write `{name}: null` to silence this warning"
+            )

@@ -1,0 +1,43 @@
+"""Warns about patterns that use another system's wildcards, which relay reads as ordinary text."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from relay.config.auth import Permit
+from relay.config.loader.schema import Path, dotted
+
+PATTERN_SETTINGS: Final = ("pattern", "names", "delta", "procedures")
+"""The settings that hold patterns, in addition to those of ``Permit``."""
+_WILDCARDS: Final = {">": "**", "#": "**", "+": "*"}
+
+
+def foreign_wildcards(value: object, path: Path = (), is_pattern: bool = False) -> Iterator[str]:
+    """Yield a warning for each such pattern in ``value``, which is a configuration or the part of it at ``path``."""
+    if isinstance(value, msgspec.Struct):
+        for name in value.__struct_fields__:
+            holds_patterns = isinstance(value, Permit) or name in PATTERN_SETTINGS
+            yield from foreign_wildcards(getattr(value, name), (*path, name), holds_patterns)
+    elif isinstance(value, tuple):
+        for index, each in enumerate(value):
+            yield from foreign_wildcards(each, (*path, index), is_pattern)
+    elif is_pattern and isinstance(value, str) and (meant := _meant(value)):
+        yield (
+            f"{dotted(path)}: `{value}` is taken literally, because the only wildcards are `*` and `**` as whole "
+            f"segments between dots; did you mean `{meant}`?"
+        )
+
+
+def _meant(pattern: str) -> str:
+    """Translate a NATS, AMQP, MQTT or shell pattern. Return "" if it has none of their wildcards."""
+    if not any(re.search(r"(^|[:/])[>#+]($|[:/])|[^*]\*|\*[^*]", each) for each in pattern.split(".")):
+        return ""
+    segments = [_WILDCARDS.get(each, each) for each in re.split("[.:/]", pattern)]
+    if re.search(r"[^.*/]\*+$", pattern):  # a glob, which matches everything that follows
+        segments[-1:] = [*filter(None, [segments[-1].rstrip("*")]), "**"]
+    segments = ["*" if "*" in each and each != "**" else each for each in segments]
+    return ".".join([*(each.replace("**", "*") for each in segments[:-1]), segments[-1]])

@@ -1,0 +1,100 @@
+"""Tests that the configuration is understood as people type it, and that likely mistakes are pointed out."""
+
+from __future__ import annotations
+
+import click
+
+from relay.cli.config_check import conflicts, examine
+from relay.cli.param_types import FiniteRange
+from relay.config.loader.load import read, read_listener
+from relay.config.quantities import quantity
+from relay.test.support.fixtures.config import ConfigCase
+
+
+class CoercionTests(ConfigCase):
+    def test_quantities(self):
+        for name, text, number in (
+            ("drain_s", "2m", 120), ("drain_s", "1h 30min", 5400), ("drain_s", "250ms", 0.25), ("ttl_ms", "1.1s", 1100),
+            ("frame_bytes_max", "1MB", 2**20), ("bytes_per_s_max", "64 KiB", 65_536), ("channels_max", "1e3", 1000),
+            ("frames_per_s_max", "2m", None), ("drain_s", "2M", None), ("drain_s", "1m30", None), ("a_s", "", None),
+            ("drain_s", "1MB", None), ("channels_max", "1,000", None), ("channels_max", "1 000", None),
+        ):  # fmt: skip
+            self.assertEqual(quantity(name, text), number, (name, text))
+
+    def test_files_and_variables_agree(self):
+        strict = self.load(
+            "timing: {drain_s: 120}\nlimits: {frame_bytes_max: 1048576, channels_max: 200}\nlog: {level: warn}\n"
+            "auth: {allow_anonymous: true}\nredis: {address: 'tcp:db:6379'}\n"
+            "listeners: [{address: 'tcp:80:interface=127.0.0.1', protocols: [mqtt], http: {metrics: 'off'}}]"
+        )
+        typed = self.load(
+            "timing: {drain_s: 2m}\nlimits: {frame_bytes_max: 1MB, channels_max: '200'}\nlog: {level: WARNING}\n"
+            "auth: {allow_anonymous: 'yes'}\nredis: {address: 'db:6379'}\n"
+            "listeners: [{address: '127.0.0.1:80', protocols: mqtt, http: {metrics: off}}]"
+        )
+        variables = {
+            "TIMING__DRAIN_S": "2m", "LIMITS": "{frame_bytes_max: 1MB, channels_max: '200'}", "LOG__LEVEL": "WARN",
+            "AUTH__ALLOW_ANONYMOUS": "1", "REDIS__ADDRESS": "db:6379", "LISTENERS": "[{address: 'localhost:80'}]",
+            "LISTENERS__0__PROTOCOLS": "mqtt", "LISTENERS__0__HTTP__METRICS": "off",
+        }  # fmt: skip
+        self.assertEqual(typed, strict)
+        self.assertEqual(read(None, {f"RELAY_{name}": value for name, value in variables.items()}), strict)
+
+    def test_flags_take_units(self):
+        self.assertEqual(FiniteRange(0).convert("2m", click.Option(["--timeout", "timeout_s"]), None), 120)
+
+    def test_addresses(self):
+        for settings, address in (
+            ({"address": 8080}, "tcp:8080"), ({"address": "[::1]:80"}, r"tcp6:80:interface=\:\:1"),
+            ({"address": "tcp:localhost:80"}, "tcp:80:interface=127.0.0.1"), ({"address": "unix:80"}, "unix:80"),
+            ({"address": ":80", "transport": "udp"}, "udp:0.0.0.0:80"), ({"address": "tcp:80:50"}, "tcp:80:50"),
+            ({"address": "https://127.0.0.1:80"}, "https://127.0.0.1:80"),
+        ):  # fmt: skip
+            self.assertEqual(read_listener("a", settings, {}).address, address)
+
+    def test_value_out_of_range_is_quoted_as_written(self):
+        self.assertIn('got "1B"', self.sentence("limits: {frame_bytes_max: 1B}"))
+
+    def test_show_reports_an_invalid_address(self):
+        self.assertIn("listeners[0].address", conflicts(self.file("listeners: [{address: nowhere}]"), {})[0])
+
+    def test_guessed_name_lists_the_sections_settings(self):
+        self.assertIn("the settings of redis are address, ", self.sentence("redis: {url: x}"))
+
+
+class InvisibleCharacterTests(ConfigCase):
+    def test_line_and_cause_are_named(self):
+        for name, text, expected in (
+            ("a.yaml", "# a\u00a0b\ndata:\u00a0x\n\nlog: {}\n", ":2: column 6 has an invisible character (U+00A0"),
+            ("a.yaml", "log:\n\u00a0\u00a0level: info\n", ":2: column 1 has an invisible character (U+00A0"),
+            ("a.yaml", "log: {}\ndata\u200b: x\n", ":2: column 5 has an invisible character (U+200B"),
+            ("a.json", '{\n"data\u200b": "x"}', ":2: column 6 has an invisible character (U+200B"),
+            ("a.toml", "data\u00a0= 'x'", ":1: column 5 has an invisible character (U+00A0"),
+            ("a.yaml", "log: {level: info\u200b}", r'got "info\u200b"'),
+        ):
+            self.assertIn(expected, examine(self.file(text, name), {})[0][0])
+
+    def test_values_are_kept(self):
+        self.assertEqual(self.load('data: "a\u00a0b"  # \u200b\n').data, "a\u00a0b")
+
+
+class WarningTests(ConfigCase):
+    def notes(self, text):
+        errors, notes = examine(self.file(text), {})
+        self.assertEqual(errors, [])
+        return [each for each in notes if "in use" not in each]
+
+    def test_likely_mistakes(self):
+        for text, expected in (
+            ("# nothing\n", "the file has no settings"),
+            ("channels:\n- pattern: a\n  history:\n", "line 3: channels[0].history has no value"),
+            ("channels: [{pattern: a\u200b}]", "line 1: column 23 has an invisible character"),
+            *((f"channels: [{{pattern: 'chat{each}'}}]", "`chat.**`?") for each in (".>", ".#", ":*", "*", "/#")),
+            ("auth: {anonymous: {permissions: {publish: [a/+/b]}}}", "publish[0]: `a/+/b` is taken literally"),
+        ):
+            (note,) = self.notes(text)
+            self.assertIn(expected, note)
+
+    def test_deliberate_forms_are_quiet(self):
+        text = "limits:\nchannels: [{pattern: 'a.*.**', history: null}, {pattern: 'a.#ann'}, {pattern: '**'}]"
+        self.assertEqual(self.notes(text), [])
