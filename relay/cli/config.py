@@ -56,26 +56,31 @@ def check(file: str, as_json: bool) -> int:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of YAML.")
 def show(file: str | None, as_json: bool) -> None:
     """Print the effective configuration: FILE, the environment and the defaults. Secrets are masked."""
+    from relay.cli.config_check import conflicts
+
     shown = tree(config_load.mask_secrets(config_load.read(file, os.environ)))
     click.echo(json.dumps(shown, ensure_ascii=False, indent=2) if as_json else dump_yaml(shown), nl=as_json)
+    for each in conflicts(file, os.environ):
+        click.echo(f"# error: {each}", err=True)
 
 
 @config.command("import")
-@click.argument("server", type=click.Choice(["cable", "due", "majula"]))
+@click.argument("server", type=click.Choice(["cable", "centrifugo", "due", "majula", "mosquitto"]))
 @click.argument("file", type=click.Path())
 def import_(server: str, file: str) -> None:
     """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted."""
-    from relay.config.imports import cable, due, majula
-    from relay.config.imports.source_file import ForeignConfig
-    from relay.config.loader.parsers import read_file
+    from relay.config.imports import cable, centrifugo, due, majula, mosquitto
+    from relay.config.imports.source_file import convert_file
 
-    old = ForeignConfig(read_file(file)[0])
+    if server in ("centrifugo", "mosquitto"):
+        converted, notes = {"centrifugo": centrifugo, "mosquitto": mosquitto}[server].convert(file)
+    else:
+        converted, notes = convert_file(file, {"cable": cable, "due": due, "majula": majula}[server].imported)
     try:
-        converted = {"cable": cable, "due": due, "majula": majula}[server].imported(old)
         msgspec.convert(converted, Config)
-    except (ConfigError, msgspec.ValidationError) as error:
+    except msgspec.ValidationError as error:
         raise ConfigError(f"{file}: {error}") from None
-    remarks = "".join(f"# {' '.join(each.split())}\n" for each in old.remarks())
+    remarks = "".join(f"# {' '.join(each.split())}\n" for each in notes)
     click.echo(remarks + dump_yaml(msgspec.to_builtins(converted)), nl=False)
 
 

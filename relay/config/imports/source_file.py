@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
 import msgspec
 
+from relay.config.endpoints import endpoint_for
+from relay.config.loader.parsers import read_file
 from relay.errors import ConfigError
 
 T = TypeVar("T")
 Json = dict[str, Any]
 """A parsed configuration, whose values may have any type."""
+CLOSED: Final[Json] = {"deny": ["0.0.0.0/0", "::/0"]}
+"""The settings for a listener whose access restrictions cannot be converted."""
 UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
 _TIME: Final = r"(\d+(?:\.\d+)?)(ms|s|m|h)"
 
@@ -42,7 +46,7 @@ class ForeignConfig:
     def seconds(self, key: str, default: str) -> float:
         """Consume a Go duration such as ``1m30s``, and return it in seconds. Raises ``ConfigError``."""
         text = self.take(key, default)
-        if not re.fullmatch(f"({_TIME})+", text):
+        if not re.fullmatch(f"0|({_TIME})+", text):
             raise ConfigError(f"{key}: expected a time such as 10s")
         return float(sum(float(number) * UNITS_S[unit] for number, unit in re.findall(_TIME, text)))
 
@@ -63,9 +67,26 @@ class ForeignConfig:
         if found and why:
             self.notes.append(f"{key}: {why}")
 
-    def remarks(self) -> list[str]:
+    def remarks(self, why: str = "relay has no such setting") -> list[str]:
         """Return ``notes``, plus one for each unconverted setting. Values are omitted because they may be secret."""
-        return [*self.notes, *(f"{key}: relay has no such setting" for key in self._left)]
+        return [*self.notes, *(f"{key}: {why}" for key in self._left)]
+
+
+def convert_file(path: str, imported: Callable[[ForeignConfig], Json]) -> tuple[Json, list[str]]:
+    """Read a file and convert it with ``imported``. Return the result and the notes. Raises ``ConfigError``."""
+    old = ForeignConfig(read_file(path)[0])
+    try:
+        return imported(old), old.remarks()
+    except ConfigError as error:
+        raise ConfigError(f"{path}: {error}") from None
+
+
+def listen_address(host: str, port: int, notes: list[str]) -> str:
+    """Return the endpoint string for a host and port. A host name is replaced by loopback, with a note."""
+    if found := endpoint_for(f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}"):
+        return found
+    notes.append(f"{host}: a listener needs an IP address, so port {port} listens on 127.0.0.1")
+    return f"tcp:{port}:interface=127.0.0.1"
 
 
 def _flat(tree: object, key: str) -> Iterator[tuple[str, object]]:

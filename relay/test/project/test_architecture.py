@@ -48,6 +48,7 @@ LAYERS = {
     "relay.service": 5,
     "relay.tap": 5,
     "relay.node": 5,
+    "relay.config.imports": 5,
     "relay.config.loader": 5,
     "relay.client": 5,
     "relay.backend": 5,

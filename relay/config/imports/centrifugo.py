@@ -1,0 +1,262 @@
+"""Converts the configuration of Centrifugo 5 or 6 to a relay configuration.
+
+Settings are looked up by their names in version 6, and ``V5_NAMES`` gives the older ones. A WebSocket listener also
+accepts relay's own protocol, so nothing is granted that would be safe only for Centrifuge clients.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Any, Final
+
+from relay.config.imports.source_file import CLOSED, ForeignConfig, Json, listen_address
+from relay.config.loader.parsers import read_file
+from relay.config.types import SECONDS_MAX
+from relay.core.auth.jwt_keys import SECRET_BYTES_MIN
+from relay.errors import ConfigError
+
+V6_SECTIONS: Final = ("http_server", "http_api", "client", "channel")
+V5_NAMES: Final = (
+    ("http_server.tls.enabled", "tls"), ("http_server.tls.cert_pem", "tls_cert"),
+    ("http_server.tls.key_pem", "tls_key"), ("http_server.tls.client_ca_pem", "tls_client_ca"),
+    ("http_server.tls_autocert.enabled", "tls_autocert"), ("http_server.", ""), ("http_api.disabled", "api_disable"),
+    ("http_api.", "api_"), ("client.token.", "token_"), ("client.allow", "allow"),
+    ("client.proxy.connect.enabled", "proxy_connect_endpoint"),
+    ("client.subscription_token.enabled", "separate_subscription_token_config"), ("client.", "client_"),
+    ("channel.without_namespace.", ""), ("channel.namespaces", "namespaces"), ("channel.", "channel_"),
+    ("websocket.disabled", "websocket_disable"), ("websocket.", "websocket_"),
+)  # fmt: skip
+"""Pairs of a prefix in version 6 and its replacement in version 5. The first match applies."""
+SYNTAX: Final = {"private_prefix": "$", "namespace_boundary": ":", "user_boundary": "#", "user_separator": ","}
+LIMITS: Final = (
+    ("client.channel_limit", "subscriptions_max", 128), ("client.connection_limit", "connections_max", 0),
+    ("client.user_connection_limit", "sessions_per_user_max", 0),
+)  # fmt: skip
+
+
+def convert(path: str) -> tuple[Json, list[str]]:
+    """Return the relay configuration and notes on what was not converted. Raises ``ConfigError``."""
+    old = ForeignConfig(_lower_case(read_file(path)[0]))
+    try:
+        return _Importer(old).convert(), old.remarks("not converted")
+    except ConfigError as error:
+        raise ConfigError(f"{path}: {error}") from None
+
+
+def _lower_case(tree: Any) -> Any:
+    """Convert all keys to lower case, because Centrifugo ignores their case."""
+    if isinstance(tree, dict):
+        return {str(key).lower(): _lower_case(value) for key, value in tree.items()}
+    return [_lower_case(each) for each in tree] if isinstance(tree, list) else tree
+
+
+class _Importer:
+    def __init__(self, old: ForeignConfig) -> None:
+        self._old = old
+        self._v6 = any(old.parts(each) for each in V6_SECTIONS)
+        self._insecure = self._take("client.insecure", False)
+        self._anonymous = self._take("client.allow_anonymous_connect_without_token", False) or self._insecure
+        if self._is_set("client.proxy.connect.enabled"):
+            self._anonymous = False
+            self._note("client.proxy.connect.enabled", "clients need a token until you set up `auth.http`")
+        self._usual_syntax = True
+        for name, usual in SYNTAX.items():
+            if self._take(f"channel.{name}", usual) != usual:
+                self._usual_syntax = False
+                self._note(f"channel.{name}", f"relay always uses `{usual}`, so no permissions are granted")
+        self._of_users: dict[str, list[str]] = {}
+        self._of_guests: dict[str, list[str]] = {}
+        self._centrifuge: Json = {"history_max": self._take("client.history_max_publication_limit", 300) or 300}
+
+    def convert(self) -> Json:
+        old = self._old
+        old.notes.append("CENTRIFUGO_* environment variables and command-line flags were not read")
+        old.notes.append("clients can also use relay's own protocol, with wildcards, within the same permissions")
+        channels = []
+        for index in old.parts(self._key("channel.namespaces")):
+            name = self._take(f"channel.namespaces.{index}.name", "")
+            if not re.fullmatch(r"[-\w.]+", name):
+                raise ConfigError(f"{self._key('channel.namespaces')}.{index}.name: expected a namespace's name")
+            channels.append(self._namespace(f"channel.namespaces.{index}", name.replace(".", "%2E") + ".**"))
+        channels.append(self._namespace("channel.without_namespace", "*"))
+        limits = {name: value for key, name, default in LIMITS if (value := self._take(key, default))}
+        auth = {"anonymous": {"enabled": False}, "jwt": self._issuers()}
+        api = self._api()
+        return {"listeners": self._listeners(), "auth": auth, "api": api, "channels": channels, "limits": limits}
+
+    def _key(self, key: str) -> str:
+        """Return the name that a version 6 setting has in this file."""
+        renamed = (old + key.removeprefix(new) for new, old in V5_NAMES if key.startswith(new))
+        return key if self._v6 else next(renamed, key)
+
+    def _take(self, key: str, default: Any) -> Any:
+        return self._old.take(self._key(key), default)
+
+    def _is_set(self, *keys: str) -> bool:
+        """Consume the settings, and return whether any of them is true or has text."""
+        values = [self._take(each, "").lower() for each in keys]
+        return any(each not in ("", "false", "0") for each in values)
+
+    def _note(self, key: str, text: str) -> None:
+        self._old.notes.append(f"{self._key(key)}: {text}")
+
+    # --- namespaces -------------------------------------------------------------------------------------------------
+
+    def _namespace(self, key: str, pattern: str) -> Json:
+        """Grant what the namespace at ``key`` allows, and return its channel rule."""
+        allowed = {
+            (action, who): self._take(f"{key}.allow_{action}_for_{who}", False) or self._insecure
+            for action in ("subscribe", "publish", "presence", "history")
+            for who in ("client", "subscriber", "anonymous")
+        }
+        withheld = self._withheld(key, pattern, {action for (action, _), value in allowed.items() if value})
+        for permissions, guest in ((self._of_users, False), (self._of_guests, True)):
+            subscribes = False
+            for action in ("subscribe", "publish", "presence"):
+                grant = allowed[action, "client"] or (allowed[action, "subscriber"] and subscribes)
+                if grant and action not in withheld and (not guest or allowed[action, "anonymous"]):
+                    permissions.setdefault(action, []).append(pattern)
+                    subscribes = subscribes or action == "subscribe"
+        if allowed["publish", "subscriber"] and pattern not in self._of_users.get("publish", ()):
+            self._note(f"{key}.allow_publish_for_subscriber", "not granted; a subscription never allows publishing")
+        if self._old.texts(self._key(f"{key}.allowed_delta_types")):
+            self._centrifuge.setdefault("delta", []).append(pattern)
+
+        def every_subscriber_may(action: str) -> bool:
+            """In relay, presence and history are either open to all of a channel's subscribers or off."""
+            guests = self._anonymous and pattern in self._of_guests.get("subscribe", ())
+            users = allowed[action, "client"] or allowed[action, "subscriber"]
+            return bool(users and (allowed[action, "anonymous"] or not guests))
+
+        presence, joins = self._take(f"{key}.presence", False), self._take(f"{key}.join_leave", False)
+        if (presence or joins) and not (presence and every_subscriber_may("presence")):
+            presence = False
+            self._note(f"{key}.presence", "off, because in relay it would show subscribers more than it did")
+        rule = {"pattern": pattern, "presence": presence, "joined_left": joins}
+        return rule | self._history(key, every_subscriber_may("history"))
+
+    def _withheld(self, key: str, pattern: str, wanted: set[str]) -> set[str]:
+        """Return the actions that cannot be granted safely in a namespace, and add notes for those in ``wanted``."""
+
+        def has_proxy(kind: str) -> bool:
+            names = [f"{kind}_proxy_enabled"] if self._v6 else [f"proxy_{kind}", f"{kind}_proxy_name"]
+            return self._is_set(*(f"{key}.{each}" for each in names))
+
+        reasons: dict[str, str] = {}
+        if pattern == "*":
+            reasons["subscribe"] = "it would open top-level $ channels to other protocols; add it if you have none"
+            reasons["presence"] = "it would also show which users are online"
+        user_limited = self._take(f"{key}.allow_user_limited_channels", False)
+        if user_limited:
+            reasons["subscribe"] = "it would open user-limited channels to other protocols"
+        if has_proxy("subscribe"):
+            reasons["subscribe"] = "relay has no subscribe proxy; issue subscription tokens"
+        if has_proxy("publish"):
+            reasons["publish"] = "relay has no publish proxy"
+        restricted = has_proxy("subscribe_stream") | self._is_set(f"{key}.channel_regex") | (not self._usual_syntax)
+        if self._take(f"{key}.subscription_type", "stream") != "stream" or restricted:
+            why = "relay has no channel_regex, stream proxy, other subscription types or other separators"
+            reasons = dict.fromkeys(("subscribe", "publish", "presence"), why)
+        elif user_limited:
+            personal = pattern.rstrip("*") + "#{user}"
+            self._centrifuge["user_channels"] = True
+            self._of_users.setdefault("subscribe", []).append(personal)
+            self._note(f"{key}.allow_user_limited_channels", f"only {personal} is granted; use tokens for the others")
+        for action in sorted(wanted & reasons.keys()):
+            self._old.notes.append(f'permissions: {action} is not granted for "{pattern}": {reasons[action]}')
+        return set(reasons)
+
+    def _history(self, key: str, readable: bool) -> Json:
+        size, age_s = self._take(f"{key}.history_size", 0), self._old.seconds(self._key(f"{key}.history_ttl"), "0s")
+        recoverable = self._is_set(f"{key}.force_recovery", f"{key}.allow_recovery")
+        if not (size and age_s):
+            return {}
+        if not (readable or recoverable):
+            self._note(f"{key}.history_size", "no history is kept, because in relay every subscriber could read it")
+            return {}
+        if not readable:
+            self._note(f"{key}.history_size", "subscribers can read the history that they could recover before")
+        return {"history": {"messages_max": size, "age_s_max": min(age_s, SECONDS_MAX)}}
+
+    # --- credentials ------------------------------------------------------------------------------------------------
+
+    def _issuers(self) -> list[Json]:
+        token = "client.token"
+        secret, url = self._take(f"{token}.hmac_secret_key", ""), self._take(f"{token}.jwks_public_endpoint", "")
+        for name in ("rsa_public_key", "ecdsa_public_key"):
+            if self._is_set(f"{token}.{name}"):
+                self._note(f"{token}.{name}", "save the key to a file, and add it to `auth.jwt` as public_key_file")
+        if self._is_set("client.subscription_token.enabled"):
+            self._note("client.subscription_token.enabled", "sign subscription tokens like connection tokens")
+        if self._is_set(f"{token}.audience_regex", f"{token}.issuer_regex"):
+            self._old.notes.append("audience_regex, issuer_regex: no token is accepted; list each issuer in `auth.jwt`")
+            return []
+        found: Json
+        if url:  # Centrifugo then ignores the other keys
+            found = {"algorithms": ["RS256", "ES256", "EdDSA"], "jwks_url": url}
+        elif len(secret.encode()) >= SECRET_BYTES_MIN:
+            found = {"algorithms": ["HS256"], "secret": secret}
+        else:
+            self._note(f"{token}.hmac_secret_key", f"`auth.jwt` needs a secret of at least {SECRET_BYTES_MIN} bytes")
+            return []
+        for old, new in (("audience", "audience"), ("issuer", "issuer"), ("user_id_claim", "user_claim")):
+            if value := self._take(f"{token}.{old}", ""):
+                found[new] = value
+        # Existing tokens may have claims with relay's default names, which meant nothing to Centrifugo.
+        found |= {f"{each}_claim": f"relay_{each}" for each in ("permissions", "subscriptions", "realm")}
+        self._old.notes.append("tokens: `channels` and `subs` in a connection token need the subscribe permission")
+        return [found | {"permissions": self._of_users}]
+
+    def _api(self) -> Json:
+        key = self._take("http_api.key", "")
+        if self._take("http_api.insecure", False):
+            self._note("http_api.insecure", "back ends need a key; `relay key api NAME --role operate` makes one")
+        if self._take("http_api.disabled", False) or not key:
+            return {}
+        digest = hashlib.sha256(key.encode()).hexdigest()
+        return {"keys": [{"name": "centrifugo", "role": "operate", "hash": f"sha256${digest}"}]}
+
+    # --- listeners --------------------------------------------------------------------------------------------------
+
+    def _listeners(self) -> list[Json]:
+        host, port = self._take("http_server.address", ""), self._take("http_server.port", 8000)
+        http = {"page": False, "events": False, "metrics": "off"}
+        tls = self._tls()
+        web: Json = {
+            "name": "web", "address": listen_address(host, port, self._old.notes),
+            "protocols": ["http", "websocket", "centrifuge"], "http": http, "centrifuge": self._centrifuge, **tls,
+        }  # fmt: skip
+        web["websocket"] = {
+            "origins": self._old.texts(self._key("client.allowed_origins")),
+            "compression": self._take("websocket.compression", False),
+            "message_bytes_max": self._take("websocket.message_size_limit", 0) or 65_536,
+        }
+        if self._take("websocket.disabled", False):
+            self._note("websocket.disabled", "Centrifuge clients can always use WebSocket")
+        if self._anonymous:
+            web["anonymous"] = {"access": "public", "names": False, "permissions": self._of_guests}
+        internal_host = self._take("http_server.internal_address", "") or host
+        internal_port = self._take("http_server.internal_port", 0) or port
+        if self._take("http_api.external", False) or (internal_host, internal_port) == (host, port):
+            return [web]
+        web["http"] = http | {"api": False}
+        address = listen_address(internal_host, internal_port, self._old.notes)
+        internal = {"name": "internal", "address": address, "protocols": web["protocols"], "http": http}
+        self._note("http_server.internal_port", "this listener also accepts clients that have a token")
+        return [web, internal | tls]
+
+    def _tls(self) -> Json:
+        tls = "http_server.tls"
+        files = [self._take(f"{tls}.{each}_pem", "") for each in ("cert", "key", "client_ca")]
+        automatic = self._is_set("http_server.tls_autocert.enabled")
+        if not (self._take(f"{tls}.enabled", False) or automatic):
+            return {}
+        # In place of a path, Centrifugo also takes the PEM text itself or its base64 encoding.
+        inline = any(re.search(r"-----BEGIN|\A[A-Za-z0-9+/=\s]{200,}\Z", each) for each in files)
+        inline |= self._is_set("tls_client_ca_pem", "tls_cert_pem", "tls_key_pem")
+        if automatic or inline or not all(files[:2]):
+            self._note(f"{tls}.enabled", "the listeners are closed (see `deny`) until you give them `tls` with files")
+            return CLOSED
+        clients = {"client_ca": files[2], "client_required": True} if files[2] else {}
+        return {"tls": {"certificate": files[0], "key": files[1], **clients}}

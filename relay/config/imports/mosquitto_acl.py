@@ -1,0 +1,137 @@
+"""Converts a Mosquitto ACL file to relay's permissions.
+
+Mosquitto tries a client's own ``topic`` rules first and the ``pattern`` rules afterwards. In each group, ``deny`` rules
+come first. relay has no deny rules, so a rule that overlaps an earlier ``deny`` is dropped and reported.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from relay.config.auth import Permit
+from relay.core.authorization import is_allowed
+from relay.core.permissions import OWN_NAME, OWN_ROOM, permissions_for
+from relay.errors import BadName, ConfigError
+from relay.wire.names import check_pattern, to_name
+
+Permissions = dict[str, list[str]]
+"""The patterns for each action."""
+
+ACTIONS: Final = {"read": ("subscribe",), "write": ("publish",), "readwrite": ("publish", "subscribe"), "deny": ()}
+STATISTICS: Final = ["$SYS", "$SYS.**"]
+UNRESTRICTED: Final[Permissions] = {"publish": ["**"], "subscribe": ["**", *STATISTICS]}
+
+
+class Rule(NamedTuple):
+    """A ``topic`` or ``pattern`` line. ``place`` is its file and line number."""
+
+    place: str
+    access: str
+    topic: str
+
+
+class Acl:
+    """A parsed ACL file. ``lines`` are pairs of a place and a line, and ``notes`` collects what cannot be converted."""
+
+    def __init__(self, lines: list[tuple[str, str]], notes: list[str]) -> None:
+        self._notes = notes
+        self._by_user: dict[str | None, list[Rule]] = {}
+        self._patterns: list[Rule] = []
+        user = None
+        for place, line in lines:
+            found = re.fullmatch(r"user +(.+)|(topic|pattern) +(?:(read|write|readwrite|deny) +(.+)|(\S+))", line)
+            if found is None:
+                raise ConfigError(f"{place}: expected `user NAME`, or `topic` or `pattern` with an access and a topic")
+            if found[1]:
+                user = found[1].strip()
+            else:
+                rules = self._patterns if found[2] == "pattern" else self._by_user.setdefault(user, [])
+                rules.append(Rule(place, found[3] or "readwrite", (found[4] or found[5]).strip()))
+
+    def permissions(self, user: str | None, id_is_user: bool) -> Permissions:
+        """Return the permissions of ``user``, or of anonymous clients for None.
+
+        ``id_is_user`` is Mosquitto's ``use_username_as_clientid``.
+        """
+        found: Permissions = {"publish": [], "subscribe": []}
+        denied: list[Rule] = []
+        for group in (self._by_user.get(user, []), list(self._expanded(user, id_is_user))):
+            denied += [each for each in group if each.access == "deny"]
+            for rule in (each for each in group if each.access != "deny"):
+                conflict = next((each for each in denied if _overlap(each.topic, rule.topic)), None)
+                if conflict is not None:
+                    self._drop(rule, f"relay cannot except the topics denied at {conflict.place}; list the others")
+                    continue
+                for action in ACTIONS[rule.access]:
+                    found[action] += self._patterns_for(rule, action)
+        return found
+
+    def _expanded(self, user: str | None, id_is_user: bool) -> Iterator[Rule]:
+        """Yield the ``pattern`` rules with the user's name filled in."""
+        if re.search("[+#]", user or ""):
+            return  # Mosquitto does not apply patterns to such names
+        for rule in self._patterns:
+            topic = rule.topic.replace("%c", "%u") if id_is_user else rule.topic
+            if "%u" in topic and user is None:
+                continue
+            if "%c" in topic:
+                if rule.access != "deny":
+                    self._drop(rule, "permissions cannot depend on the client id; use %u if it equals the user name")
+                    continue
+                topic = re.sub(r"[^/]*%c.*", "#", topic)  # a client id can be anything, and can contain slashes
+            yield rule._replace(topic=topic.replace("%u", user or ""))
+
+    def _patterns_for(self, rule: Rule, action: str) -> list[str]:
+        topic = rule.topic
+        if topic in ("$SYS/#", "$SYS/broker/#"):
+            return STATISTICS if action == "subscribe" else []
+        if topic.startswith("$"):
+            self._drop(rule, "of the topics that start with $, relay has only $SYS/#, which is granted as a whole")
+            return []
+        if OWN_NAME in topic or OWN_ROOM in topic:
+            self._drop(rule, "relay would read the braces as a placeholder")
+            return []
+        parent = topic.removesuffix("/#")
+        found = [to_name(each, "/", {"+": "*", "#": "**"}) for each in dict.fromkeys([topic, parent]) if each]
+        try:
+            for each in found:
+                check_pattern(each)
+        except BadName as error:
+            self._drop(rule, str(error))
+            return []
+        return found
+
+    def _drop(self, rule: Rule, why: str) -> None:
+        self._notes.append(f"{rule.place}: this rule is not granted: {why}")
+
+
+def common(permissions: list[Permissions]) -> Permissions:
+    """Return the patterns that each of ``permissions`` allows."""
+    found: Permissions = {}
+    for action in UNRESTRICTED:
+        lists = [each[action] for each in permissions]
+        candidates = dict.fromkeys(pattern for each in lists for pattern in each)
+        found[action] = [one for one in candidates if all(_allows(each, one) for each in lists)]
+    return found
+
+
+def _allows(patterns: list[str], wanted: str) -> bool:
+    if wanted in patterns or wanted in STATISTICS:  # no wildcard includes $SYS
+        return wanted in patterns
+    return is_allowed(permissions_for(Permit(subscribe=tuple(patterns)), ""), "subscribe", "channel", wanted)
+
+
+def _overlap(one: str, other: str) -> bool:
+    """Return whether some topic matches both MQTT filters."""
+    if one.startswith("$") != other.startswith("$"):
+        return False
+    first, second = one.split("/"), other.split("/")
+    for left, right in zip(first, second, strict=False):
+        if "#" in (left, right):
+            return True
+        if left != right and "+" not in (left, right):
+            return False
+    shorter, longer = sorted((first, second), key=len)
+    return longer[len(shorter) :] in ([], ["#"])

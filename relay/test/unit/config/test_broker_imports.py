@@ -1,0 +1,161 @@
+"""Tests that imported Mosquitto and Centrifugo configurations are valid and allow no more than the originals."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from relay.admin.auth import hash_of
+from relay.config.auth import Permit
+from relay.config.loader.load import load
+from relay.core.auth.passwords import parse
+from relay.errors import ConfigError
+from relay.node.checks.config import problems
+from relay.test.integration.cli.test_cli_config import CommandCase
+
+# Written by mosquitto_passwd 2.0.11. Both passwords are "secret".
+SHA512 = (
+    "$6$ce4v+ODklujizITr$"
+    "CLmrpgEFzX/42vsCD0Vb7/UxHOFqqccuXdHDsH4UbacTO4Zu7nZN+nzYDTSaDKWTpn3uKfPBFdwhdPEHoOzRLA=="
+)
+PBKDF2 = (
+    "$7$101$dPNjRbNHU9koWA4L$"
+    "E8xzwoxcIagam6RWCGozIpoNVm/TcZyU20BcELCO+NEmpG1Q3pXdPVxzyMkgWObJV1IunUwh1/edtCQRxjxU9A=="
+)
+PASSWORDS = f"ann:{SHA512}\r\n# comment\nb.b:{PBKDF2}\nplain:hunter2\n"
+SECURED = "listener 1883\npassword_file passwords\nacl_file acl\n"
+SECRET = "s" * 32
+
+
+class ImportCase(CommandCase):
+    def convert(self, server, files):
+        """Import the first of ``files``, and return the checked configuration and its comments."""
+        folder = Path(self.mktemp())
+        for name, text in files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_text(text, "utf-8")
+        result = self.run_command("import", server, str(folder / next(iter(files))))
+        if result.exception is not None:
+            raise result.exception
+        config = load(self.file(result.output), {})
+        self.assertEqual(problems(config), [])
+        return config, "\n".join(each for each in result.output.splitlines() if each.startswith("#"))
+
+
+class MosquittoTests(ImportCase):
+    def mosquitto(self, text, acl="", **files):
+        return self.convert("mosquitto", {"mosquitto.conf": text, "passwords": PASSWORDS, "acl": acl, **files})
+
+    def test_passwords_keep_working(self):
+        config, notes = self.mosquitto("listener 1883\npassword_file passwords\nlog_dest stdout")
+        self.assertEqual([each.name for each in config.auth.static], ["ann", "b.b"])
+        for user in config.auth.static:
+            self.assertEqual([parse(user.password_scrypt).verify(each) for each in ("secret", "x")], [True, False])
+        self.assertIsNone(config.listeners[0].anonymous)
+        self.assertIn("passwords:4: not a valid user", notes)
+        self.assertIn("log_dest is not converted", notes)
+        self.assertNotIn("hunter2", notes)
+
+    def test_empty_file_is_local_and_anonymous(self):
+        (listener,) = self.mosquitto("")[0].listeners
+        self.assertEqual((listener.address, listener.anonymous.access), ("tcp:1883:interface=127.0.0.1", "public"))
+
+    def test_acl(self):
+        acl = "topic read news/+\nuser ann\ntopic a b\npattern write dev/%u/#\npattern read ids/%c\n"
+        self.assertRaises(ConfigError, self.mosquitto, SECURED, acl)
+        config, notes = self.mosquitto(SECURED + "allow_anonymous true", acl.replace("a b", "read a b"))
+        ann, bob = (each.permissions for each in config.auth.static)
+        self.assertEqual(config.listeners[0].anonymous.permissions, Permit(subscribe=("news.*",)))
+        self.assertEqual(ann, Permit(publish=("dev.ann.**", "dev.ann"), subscribe=("a b",)))
+        self.assertEqual(bob, Permit(publish=("dev.b%2Eb.**", "dev.b%2Eb")))
+        self.assertIn("acl:5: this rule is not granted", notes)
+
+    def test_deny_removes_the_rules_that_it_overlaps(self):
+        for acl, expected in (
+            ("user ann\ntopic a/#\ntopic b/+\ntopic deny a/x", ("b.*",)),
+            ("user ann\ntopic a\ntopic deny a/#", ()),
+            ("user ann\ntopic deny +/ann\npattern a/%u", ()),
+            ("pattern deny a/%c\npattern a/%u/x", ()),
+            ("pattern deny a\nuser ann\ntopic a", ("a",)),
+            ("user ann\ntopic {user}", ()),
+        ):
+            self.assertEqual(self.mosquitto(SECURED, acl)[0].auth.static[0].permissions.publish, expected, acl)
+
+    def test_client_id_is_known_if_it_is_the_user_name(self):
+        config, _ = self.mosquitto(SECURED + "use_username_as_clientid true", "pattern write a/%c")
+        self.assertEqual(config.auth.static[0].permissions.publish, ("a.ann",))
+
+    def test_per_listener_settings_in_included_files(self):
+        files = {"d/a.conf": "listener 1884 127.0.0.1\nprotocol websockets\nallow_anonymous true", "d/B.conf": SECURED}
+        config, _ = self.mosquitto("per_listener_settings true\ninclude_dir d", "pattern read a", **files)
+        local, public = config.listeners
+        self.assertEqual((local.protocols, local.anonymous.names), (("mqtt", "websocket"), True))
+        self.assertEqual((public.anonymous, config.auth.static[0].permissions), (None, Permit(subscribe=("a",))))
+
+    def test_user_of_one_listener_cannot_use_another(self):
+        text = f"per_listener_settings true\n{SECURED}listener 1884\npassword_file other"
+        config, notes = self.mosquitto(text, other=f"ann:{SHA512}")
+        self.assertEqual([each.name for each in config.auth.static], ["ann"])
+        self.assertIn("user b.b is left out", notes)
+
+    def test_unknown_restriction_closes_the_listener(self):
+        for line in ("plugin x.so", "mount_point a/", "require_certificate true", "bind_interface lo", "future 1"):
+            config, notes = self.mosquitto(f"listener 1883\nallow_anonymous true\n{line}")
+            self.assertEqual((config.listeners[0].deny, config.listeners[0].anonymous), (("0.0.0.0/0", "::/0"), None))
+            self.assertIn(line.split()[0], notes)
+
+    def test_missing_acl_file_is_an_error(self):
+        self.assertIn(":2: gone", str(self.assertRaises(ConfigError, self.mosquitto, "listener 1\nacl_file gone")))
+
+
+class CentrifugoTests(ImportCase):
+    def namespace(self, **options):
+        client = {"token": {"hmac_secret_key": SECRET}, "allow_anonymous_connect_without_token": True}
+        tree = {"client": client, "channel": {"namespaces": [{"name": "n", **options}]}}
+        config, _ = self.convert("centrifugo", {"config.json": json.dumps(tree)})
+        return config.auth.jwt[0].permissions, config.listeners[0].anonymous.permissions, config.channels[0]
+
+    def test_versions_and_formats_agree(self):
+        options = "name: chat, allow_subscribe_for_client: true, history_size: 9, history_ttl: 5m, force_recovery: true"
+        old, notes = self.convert("centrifugo", {"config.yaml": (
+            f"{{port: '9000', token_hmac_secret_key: {SECRET}, Token_Audience: a, api_key: k, admin_password: hunter2,"
+            f" allowed_origins: ['https://a'], namespaces: [{{{options}}}]}}"
+        )})  # fmt: skip
+        new, _ = self.convert("centrifugo", {"config.toml": (
+            f"http_server.port = 9000\nhttp_api.key = 'k'\nclient.allowed_origins = ['https://a']\n"
+            f"client.token = {{hmac_secret_key = '{SECRET}', audience = 'a'}}\n[[channel.namespaces]]\nname = 'chat'\n"
+            "allow_subscribe_for_client = true\nhistory_size = 9\nhistory_ttl = '300s'\nforce_recovery = true"
+        )})  # fmt: skip
+        self.assertEqual(old, new)
+        self.assertEqual((new.auth.jwt[0].permissions, new.auth.jwt[0].audience), (Permit(subscribe=("chat.**",)), "a"))
+        self.assertEqual((new.listeners[0].address, new.listeners[0].anonymous), ("tcp:9000", None))
+        self.assertEqual((new.api.keys[0].hash, new.channels[0].history.age_s_max), (hash_of("k"), 300))
+        self.assertIn("admin_password: not converted", notes)
+        self.assertNotIn("hunter2", notes)
+
+    def test_permissions(self):
+        read, both = Permit(subscribe=("n.**",)), Permit(subscribe=("n.**",), publish=("n.**",))
+        subscribe = {"allow_subscribe_for_client": True}
+        for options, users, guests in (
+            ({}, Permit(), Permit()),
+            ({"allow_subscribe_for_anonymous": True, "allow_publish_for_subscriber": True}, Permit(), Permit()),
+            (subscribe | {"allow_subscribe_for_anonymous": True, "allow_publish_for_subscriber": True}, both, read),
+            (subscribe | {"allow_publish_for_client": True, "publish_proxy_enabled": True}, read, Permit()),
+            (subscribe | {"subscribe_proxy_enabled": True}, Permit(), Permit()),
+            (subscribe | {"channel_regex": "^a$"}, Permit(), Permit()),
+            (subscribe | {"allow_user_limited_channels": True}, Permit(subscribe=("n.#{user}",)), Permit()),
+        ):
+            self.assertEqual(self.namespace(**options)[:2], (users, guests), options)
+
+    def test_history_and_presence_are_not_exposed(self):
+        options = {"presence": True, "history_size": 5, "history_ttl": "1h"}
+        rule = self.namespace(**options)[2]
+        self.assertEqual((rule.presence, rule.history), (False, None))
+        rule = self.namespace(**options, allow_presence_for_subscriber=True, allow_history_for_subscriber=True)[2]
+        self.assertEqual((rule.presence, rule.history.messages_max), (True, 5))
+
+    def test_restrictions_survive(self):
+        tree = {"internal_port": 9000, "token_hmac_secret_key": SECRET, "token_issuer_regex": "a", "tls_autocert": True}
+        config, _ = self.convert("centrifugo", {"config.json": json.dumps(tree)})
+        self.assertEqual([(each.http.api, len(each.deny)) for each in config.listeners], [(False, 2), (True, 2)])
+        self.assertEqual(config.auth.jwt, ())
