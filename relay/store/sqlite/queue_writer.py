@@ -39,6 +39,7 @@ def _removal(table: str) -> BulkStatement:
 
 _FIND: Final = {MESSAGES: _find(MESSAGES), DEAD_MESSAGES: _find(DEAD_MESSAGES)}
 _REMOVE: Final = {MESSAGES: _removal(MESSAGES), DEAD_MESSAGES: _removal(DEAD_MESSAGES)}
+_EXPIRED: Final = f"SELECT 1 FROM messages WHERE ({_KEY}) = (?, ?, ?, ?) AND expires_ms BETWEEN 1 AND ?"
 _POSTPONE: Final = BulkStatement(
     "WITH w (id, deliveries, due_ms) AS (VALUES {rows}) UPDATE messages"
     " SET deliveries = w.deliveries, due_ms = w.due_ms, checksum = "
@@ -136,13 +137,18 @@ class QueueWriter:
             if each.key:
                 self._keys.add(realm_number, queue.number, each.key, number, each.key_until_ms, each.digest)
 
-    def settle(self, batch: Sequence[QueueSettlement]) -> None:
-        """Buffer a batch of settlements, such as acknowledgements, retries and dead-lettering."""
+    def settle(self, batch: Sequence[QueueSettlement], expired_ms: int = 0) -> None:
+        """Buffer a batch of settlements, such as acknowledgements, retries and dead-lettering.
+
+        Args:
+            expired_ms: A message that expired by this time does not become a dead letter, even if it has not been
+                deleted yet. Replicas need this to agree, because each deletes expired messages at its own pace.
+        """
         self._write_puts()
         names = self._names
         for each in batch:
             queue = names.queue(each.realm, each.queue, 0)
-            if queue is None:
+            if queue is None or (each.action == DEAD and self._has_expired(queue, each.number, expired_ms)):
                 each.error = NotFound(_missing(each))
                 continue
             place = queue.number, each.number
@@ -221,6 +227,10 @@ class QueueWriter:
         if 0 < put.queue_bytes_max < held:
             return f"the queue is at its limit of {put.queue_bytes_max} bytes (bytes_max in its rule)"
         return self._room.refuses(size) or self._names.budget.refuses(put.realm, size)
+
+    def _has_expired(self, queue: QueueRow, number: int, by_ms: int) -> bool:
+        key = queue.realm.number, queue.number, queue.generation, number
+        return by_ms > 0 and self._connection.execute(_EXPIRED, (*key, by_ms)).fetchone() is not None
 
     def _repeated(self, queue: QueueRow, put: QueuePut) -> bool:
         put.number = is_known(put, self._keys.find(queue.number, put.key, put.key_until_ms - put.at_ms))

@@ -49,6 +49,7 @@ from relay.interfaces.slot_commands import (
     values_of,
 )
 from relay.store.age_clock import AgeClock
+from relay.store.memory.queues import EXPIRED_GRACE_MS
 from relay.store.rollback_markers import RollbackMarkers
 from relay.store.sqlite.errors import StoreFailed, is_busy, is_full
 from relay.store.sqlite.free_space import FreeSpace
@@ -261,7 +262,7 @@ class ReplicaWriter(SqliteWriter):
         elif type(operation) is Puts:
             self.queues.put(op.batch)
         elif type(operation) is Settles:
-            self.queues.settle(op.batch)
+            self.queues.settle(op.batch, self.time_ms - EXPIRED_GRACE_MS)
         elif type(operation) is PurgeQueue:
             op.result = self.queues.purge(operation.realm, operation.queue, dead=operation.dead)
         elif type(operation) is Pause:

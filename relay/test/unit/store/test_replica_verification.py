@@ -11,7 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config.store import Store
 from relay.errors import Unavailable
 from relay.interfaces.records import DEAD, RETRY, HistoryQuery, QueuePut, QueueSettlement
-from relay.interfaces.slot_commands import Audit, appends_of, puts_of, settles_of
+from relay.interfaces.slot_commands import AdvanceTime, Audit, appends_of, puts_of, settles_of
 from relay.store.sqlite.file import PAGE_BYTES
 from relay.store.sqlite.replica.store import SqliteReplica
 from relay.store.sqlite.replica.verification import digest_of, verify
@@ -58,6 +58,39 @@ class VerificationTests(SynchronousTestCase):
                     unnoticed.append(before[page])
         # The page with the file's change counter holds nothing that is replicated.
         self.assertEqual([b"moment" in each for each in unnoticed], [True])
+
+    def test_dead_letters_do_not_depend_on_when_a_replica_trims(self):
+        """A consumer rejects two messages, one of which expired while it was being processed."""
+        log = Log()
+        log.add(Audit(NOW_MS))
+        log.add(puts_of([QueuePut("r", "q", b"job", NOW_MS, expires_ms=NOW_MS + ms) for ms in (1000, 55_000)]))
+        log.add(AdvanceTime(NOW_MS + 60_000))
+        log.add(settles_of([QueueSettlement("r", "q", number, DEAD, 1) for number in (1, 2)]))
+        log.add(AdvanceTime(NOW_MS + 120_000))
+        log.add(Audit(NOW_MS + 120_000))
+        live, replaying = (self.view(os.path.join(self.mktemp(), "2.db")) for _ in range(2))
+        for index, data in enumerate(log.entries, 2):
+            live.apply(index, data, id)
+            live.run_once()
+        self.apply(replaying, log)
+        self.assertEqual(live.digest, replaying.digest)
+        self.assertEqual(replaying.writer.connection.execute("SELECT number FROM dead").fetchall(), [(2,)])
+
+    def test_unusual_values_are_not_mistaken_for_damage(self):
+        """Every replica would reject its file at the same time, and none could be rebuilt."""
+        log, view = Log(), self.view(os.path.join(self.mktemp(), "2.db"))
+        frames = [b"", b"\0", b"\xff\xfe\0\xc3", bytes(range(256))]
+        log.add(appends_of([append(frame, name) for frame in frames for name in ("c", 'é"\\\U0001f600')]))
+        keys = ("", "a\0b", '"\\\x7f', "\U0001f600")
+        log.add(puts_of([
+            QueuePut("r", "q", frame, NOW_MS, 1 << 52, ordering_key=key) for frame in frames for key in keys
+        ]))  # fmt: skip
+        log.add(settles_of([QueueSettlement("r", "q", 2, RETRY, 9, 1), QueueSettlement("r", "q", 6, DEAD, 1)]))
+        log.add(Audit(NOW_MS))
+        self.apply(view, log)
+        view.verify()
+        view.run_once()
+        self.assertEqual((view.damage, view.digest[0]), ("", 5))
 
     def test_a_running_replica_is_replaced(self):
         log, calls = Log(), SimpleQueue()
