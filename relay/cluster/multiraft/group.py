@@ -87,6 +87,11 @@ class RaftGroup:
         return self._replica.applier.index
 
     @property
+    def forked(self) -> bool:
+        """Whether this replica has committed entries that differ from the leader's, and so accepts no more."""
+        return self._replica.forked
+
+    @property
     def log_allowance_bytes(self) -> int:
         """The size of the log that this group keeps for members that fall behind: two snapshot intervals."""
         return 2 * self._snapshots.taking.interval_bytes()

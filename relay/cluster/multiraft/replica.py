@@ -170,7 +170,7 @@ class Replica:
         """Handle a Raft message from another node."""
         if self.quiet:
             self.wake()
-        if self.filed is not None and self._must_ignore(message, self.filed):
+        if self._must_ignore(message):
             return
         try:
             self.raw.step(message)
@@ -306,17 +306,18 @@ class Replica:
 
     # --- internals ------------------------------------------------------------------------------------------------
 
-    def _must_ignore(self, message: Message, machine: IFileBackedStateMachine) -> bool:
+    def _must_ignore(self, message: Message) -> bool:
         """Return whether the Raft core must not see ``message``, because this replica or its sender is unsound."""
         raft = self.raw.raft
         if message.type == MSG_APP:
             if message.index <= raft.log.committed and message.term >= raft.term and self._conflicts(message):
                 self.forked = True
-                machine.diverged(f"its log differs from that of node {message.from_}, which leads the group")
+                if self.filed is not None:
+                    self.filed.diverged(f"its log differs from that of node {message.from_}, which leads the group")
             return self.forked
         if message.type == MSG_APP_RESP:  # a forked replica acknowledges its own commit index
             return not message.reject and message.index > raft.log.last_index
-        return message.type == MSG_TIMEOUT_NOW and bool(machine.needed_index)
+        return message.type == MSG_TIMEOUT_NOW and self.filed is not None and bool(self.filed.needed_index)
 
     def _conflicts(self, message: Message) -> bool:
         """Return whether an append contradicts an entry that is committed here."""

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
 
 class ClusterHealth:
-    """Reports the ``majority``, ``removed`` and ``catching-up`` problems. Call ``poll`` periodically.
+    """Reports the ``majority``, ``removed`` and ``catching-up`` problems, and ``divergence`` of the key-value store.
+
+    Call ``poll`` periodically.
 
     Args:
         founder: Whether this node is one of the voters that bootstrap the cluster.
@@ -79,6 +81,12 @@ class ClusterHealth:
                 yield Problem("majority", message, unready=True)
         elif not self._is_member(groups.groups[FIRST]):
             yield self._not_a_member()
+        elif groups.groups[FIRST].forked:  # the slot groups report this themselves, and are rebuilt
+            message = (
+                "the key-value store has writes that the leader lacks, which happens if another node was started from "
+                "an old copy of its data; replace this node"
+            )
+            yield Problem("divergence", message, unready=True)
         elif self._without_majority():
             message = (
                 f"there has been no majority for more than {self._unready_after_s:g} s, so durable writes are "

@@ -6,10 +6,12 @@ import msgspec
 from twisted.internet.task import LoopingCall
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster.kv.commands import Txn
+from relay.cluster.raft.types import MSG_APP, Entry, Message
 from relay.cluster.routing.remote_history import HistoryServer, PageRow, page_of
 from relay.errors import Unavailable
 from relay.interfaces.records import HistoryQuery
-from relay.node.cluster.health import ClusterHealth
+from relay.node.cluster.health import FIRST, ClusterHealth
 from relay.test.support.clusters.slot_cluster import SlotCluster
 
 UNREADY_AFTER_S = 5.0
@@ -92,6 +94,23 @@ class ClusterHealthTests(SynchronousTestCase):
             cluster.groups.cut(4, other)
         for limit in (0, 10):
             self.assertIsInstance(cluster.read(4, "c", limit=limit).error, Unavailable)
+
+    def test_forked_key_value_log_is_reported(self):
+        """A follower has committed entries that the others have forgotten, as if one had been restored from a copy."""
+        cluster, groups = self.cluster, self.cluster.groups
+        leader = cluster.nodes[1].keys.group.leader
+        victim = leader % 3 + 1
+        replica = groups[victim].groups.replicas[FIRST]
+        log, term = replica.raw.raft.log, replica.raw.raft.term
+        index = log.last_index
+        groups.cut(victim, leader)
+        entries = tuple(Entry(term=term, index=index + at) for at in range(1, 6))
+        replica.receive(Message(MSG_APP, victim, leader, term, term, index, entries, index + len(entries)))
+        groups.run(0.02)
+        groups.mend(victim, leader)
+        cluster.nodes[leader].keys.propose_unnumbered(Txn(()), lambda result, error: None)
+        cluster.until(lambda: self.kinds(victim))
+        self.assertEqual({node: self.kinds(node) for node in (1, 2, 3) if self.kinds(node)}, {victim: ["divergence"]})
 
     def test_removed_node(self):
         leader = self.cluster.groups.elect()
