@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 LOCAL_TRANSPORTS: Final = ("tcp", "unix")
 REALM: Final = "default"
+ALL_REALMS: Final = ("$backup",)
+"""The procedures that expose the data of every realm. No permission opens them to a session outside ``REALM``."""
 
 
 class SystemProcedureGuard:
@@ -41,12 +43,15 @@ class SystemProcedureGuard:
         self.closed = closed
         self.local = local
         self._prefix = f"{segment}."
+        self._covers_all_realms = segment in ALL_REALMS
 
     def __call__(self, session: Session, name: str) -> None:
         """Raise ``Denied`` if ``session`` may not call ``name``, or ``Unavailable`` if ``closed`` is set."""
         named = is_explicitly_allowed(session.identity.permissions, "call", name, self._prefix)
         if not (named or self._is_local(session.identity, session.peer)):
             raise Denied(f"call of {name}: the permission `call` must name it, for example as {self._prefix}**")
+        if self._covers_all_realms and session.identity.realm != REALM:
+            raise Denied(f"call of {name}: it covers all realms, so the caller must belong to the realm {REALM}")
         if self.closed:
             raise Unavailable(self.closed)
 

@@ -169,7 +169,7 @@ class PersistentSession:
         self._parts = found.parts
         self._names = False
         if self.positions is not None:
-            self.positions.load(found.parts)
+            self.positions.load(found.parts, stored=True)
         if not found.ends_ms:
             self.names_changed()
 

@@ -108,15 +108,19 @@ class ChannelPositions:
             encoded[part] = msgspec.msgpack.encode(self._buckets[part])
         return encoded
 
-    def load(self, parts: Mapping[str, bytes]) -> None:
-        """Load the positions among a session's ``parts``, and advance them over the messages that it holds."""
+    def load(self, parts: Mapping[str, bytes], *, stored: bool = False) -> None:
+        """Load the positions among a session's ``parts``, and advance them over the messages that it holds.
+
+        Positions that were ``stored`` already cover those messages, whose epochs a restore may have replaced since.
+        """
         for part, value in parts.items():
             if part == PART:
                 self._since_ms, self._evicted_ms = _decode_times(value)
             elif part.startswith(PART):
                 self._buckets[part] = _decode_bucket(value)
-        for message in self._session.unacked or ():
-            self.received(message)
+        if not (stored and PART in parts):
+            for message in self._session.unacked or ():
+                self.received(message)
         self.subscriptions_changed()
 
     def _advance(self, channel: str, epoch: str, offset: int) -> None:
@@ -146,6 +150,24 @@ def covered_by(parts: Mapping[str, bytes]) -> Callable[[Message], bool]:
         return at is not None and at.epoch == message.get(kinds.EPOCH) and message.get(kinds.OFFSET) <= at.offset
 
     return covered
+
+
+def renewed(parts: Mapping[str, bytes], successor: Callable[[str, str], tuple[str, int] | None]) -> dict[str, bytes]:
+    """Return a stored session's ``parts`` with its positions moved to the epochs of restored histories.
+
+    Args:
+        successor: Given a channel and an epoch, returns the restored history's epoch and last offset, or None if that
+            history was not restored. The session may be past that offset, which the channel will then assign again.
+    """
+    result = dict(parts)
+    for part, value in parts.items():
+        if part.startswith(f"{PART}."):
+            bucket = _decode_bucket(value)
+            for channel, old in bucket.items():
+                if (new := successor(channel, old.epoch)) is not None:
+                    bucket[channel] = Position(new[0], min(old.offset, new[1]), old.at_ms)
+            result[part] = msgspec.msgpack.encode(bucket)
+    return result
 
 
 def is_durable(session: Session, channel: str) -> bool:

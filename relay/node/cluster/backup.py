@@ -5,7 +5,8 @@
     cancel    backup
 
 The caller sets the pace, and the node holds one part in memory at a time. These procedures expose the data of all
-realms, so they have their own prefix instead of sharing the permission for ``$raft``.
+realms, so they have their own prefix instead of sharing the permission for ``$raft``, and only sessions of the realm
+``default`` may call them.
 """
 
 from __future__ import annotations
@@ -64,11 +65,17 @@ def origin_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords], cluster
 
 
 def records_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords]) -> Iterator[Record]:
-    """Yield a backup's records. Keys come first, so that a restore applies revocations as early as possible."""
+    """Yield a backup's records.
+
+    Keys come first, so that a restore applies revocations as early as possible. Sessions come last, because their
+    positions refer to the histories of all Raft groups.
+    """
     yield from keys
     for each in stores:
+        yield from each.histories_and_queues()
+    for each in stores:
         with closing(each):
-            yield from each
+            yield from each.last_values_and_sessions()
 
 
 class BackupStream:

@@ -31,6 +31,7 @@ from relay.cluster.kv.internal_keys import describes_cluster
 from relay.cluster.slots.batching import PIECE_BYTES, cut
 from relay.cluster.slots.import_plan import PlannedImport, planned, put_plan, unfinished
 from relay.cluster.slots.manager import SlotGroup, SlotManager
+from relay.core.sessions import positions
 from relay.errors import RelayError
 from relay.interfaces.backup_records import (
     ROW_BYTES,
@@ -267,10 +268,22 @@ def _routing_key(record: SlotRecord) -> tuple[str, str]:
 
 
 def _renewed(records: Iterable[Record], nonce: int) -> Iterator[Record]:
-    """Give histories new epochs and skip queue numbers, because clients may have seen more than the backup has."""
+    """Give histories new epochs and skip queue numbers, because clients may have seen more than the backup has.
+
+    The positions of stored sessions, which a backup lists after all histories, move to the new epochs.
+    """
+    histories: dict[tuple[str, str, str], tuple[str, int]] = {}
+
+    def successor(realm: str, channel: str, epoch: str) -> tuple[str, int] | None:
+        return histories.get((realm, channel, epoch))
+
     for record in records:
         if isinstance(record, HistoryRecord):
-            record.epoch = blake2b(f"{nonce}.{record.epoch}".encode(), digest_size=EPOCH_BYTES).hexdigest()
+            epoch = blake2b(f"{nonce}.{record.epoch}".encode(), digest_size=EPOCH_BYTES).hexdigest()
+            histories[record.realm, record.name, record.epoch] = epoch, record.last
+            record.epoch = epoch
+        elif isinstance(record, SessionRecord) and record.parts:
+            record.parts = positions.renewed(record.parts, partial(successor, record.owner[1]))
         elif isinstance(record, QueueRecord):
             record.last += 0 if record.rows else NUMBERS_SKIPPED  # only the final record has no rows
         yield record

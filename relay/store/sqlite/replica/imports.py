@@ -77,7 +77,8 @@ def _history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool) -> No
 
     publications = [append(each) for each in record.rows]
     channel = writer.names.channel(record.realm, record.name, 0)
-    if exclusive if channel is None else channel.epoch == record.epoch:
+    # A record without rows is the channel's final one, so no client can take the offsets of records that follow it.
+    if (exclusive or not record.rows) if channel is None else channel.epoch == record.epoch:
         retained = None if record.retained is None else append(record.retained)
         writer.channels.take_over(record.realm, record.name, record.epoch, record.last, publications, retained)
         channel = writer.names.channel(record.realm, record.name, 0)

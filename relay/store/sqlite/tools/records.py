@@ -19,9 +19,8 @@ from relay.interfaces.backup_records import (
     SessionRecord,
     SlotRecord,
 )
-from relay.store.sqlite.checksums import TABLES, ChecksumMismatch, is_intact, mismatches
+from relay.store.sqlite.checksums import TABLES, ChecksumMismatch, is_intact
 from relay.store.sqlite.connection import connect
-from relay.store.sqlite.tools.check import CHECKSUMS_VERSION
 
 CACHE_BYTES: Final = 1_048_576
 PART_BYTES: Final = 8192
@@ -88,19 +87,15 @@ class StoreRecords:
         """Estimate the encoded size of all records, in bytes."""
         return int(self._connection.execute(_SIZE).fetchone()[0])
 
-    def __iter__(self) -> Iterator[SlotRecord]:
-        yield from self.histories_and_queues()
-        yield from starmap(LastValueRecord, self._rows("last_values", _LAST_VALUE, "ORDER BY realm, channel"))
-        yield from self._sessions()
-        # A backup is complete only after its last record, so this keeps damaged messages out of it.
-        if self._connection.execute("PRAGMA user_version").fetchone()[0] >= CHECKSUMS_VERSION:
-            for table, key in mismatches(self._connection):
-                raise ChecksumMismatch(f"{self.path}: row {key[0]} of table {table.name}")
-
     def histories_and_queues(self) -> Iterator[SlotRecord]:
         """Yield the histories and queues, each followed by its idempotency keys."""
         yield from self._histories()
         yield from self._queues()
+
+    def last_values_and_sessions(self) -> Iterator[SlotRecord]:
+        """Yield the last values of channels without history, and the persistent sessions."""
+        yield from starmap(LastValueRecord, self._rows("last_values", _LAST_VALUE, "ORDER BY realm, channel"))
+        yield from self._sessions()
 
     def _histories(self) -> Iterator[SlotRecord]:
         execute = self._connection.execute

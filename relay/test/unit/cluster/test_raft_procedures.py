@@ -509,6 +509,15 @@ class ProcedureTests(SynchronousTestCase):
         """A tenant's session on this machine stays outside."""
         self.assertEqual(self.call("status", self.member(realm="tenant")), "denied")
 
+    def test_no_permission_lets_a_tenant_back_up_all_realms(self) -> None:
+        guard = SystemProcedureGuard("$backup", local=False)
+        self.core.permit = Permit(call=("$backup.**",))
+        self.member()
+        self.member(realm="tenant")
+        operator, tenant = list(self.core.hub.sessions.values())[-2:]
+        guard(operator, "$backup.start")
+        self.assertIn("all realms", str(self.assertRaises(errors.Denied, guard, tenant, "$backup.start")))
+
     def test_restricted_local_session_is_denied(self) -> None:
         """A session that may not call everything may not call this, though it is on this machine."""
         self.core.permit = Permit(call=("math.**", "*.status"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sqlite3
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -214,6 +215,25 @@ class GrowthTests(ImportCase):
         self.assertEqual([row for row in found if row[1].startswith(b"new")], [(e.offset, e.frame) for e in new])
         self.assertNotEqual(cluster.read(2, "c3").epoch, self.epochs["c3"])
 
+    def test_late_import_keeps_a_retained_message_that_outlived_its_history(self):
+        data, cluster = self.standalone(), self.new_cluster()
+        with closing(sqlite3.connect(slots_directory(data) / "import.db")) as file, file:
+            file.execute("DELETE FROM publications")
+        self.finish(self.start_import(3, data))
+        self.assertEqual(cluster.read(1, "c1").retained.frame, frames("c1")[3])
+
+    def test_damaged_data_is_neither_staged_nor_imported(self):
+        data, cluster = self.standalone(), self.new_cluster(importers=[1])
+        staged = slots_directory(data) / "import.db"
+        staged.write_bytes(staged.read_bytes().replace(b"old c0 7 ", b"odd c0 7 "))
+        path = os.path.join(data, "damaged.db")
+        Path(path).write_bytes(staged.read_bytes())
+        self.assertIn("fails its checksum", str(self.assertRaises(ConfigError, leave, path, self.mktemp())))
+        self.assertEqual(held_by(path), (len(CHANNELS), 3))
+        running = self.start_import(1, data)
+        cluster.until(lambda: "fails its checksum" in next(running.problems()).message)
+        self.assertFalse(cluster.nodes[1].slots.serving)
+
     def test_import_waits_for_the_feature_level(self):
         data, cluster, level = self.standalone(), self.new_cluster(importers=[1]), FeatureLevel(0)
         running = self.start_import(1, data, level)
@@ -309,6 +329,32 @@ class BackupTests(ImportCase):
         keys = member.keys.state.keys
         self.assertEqual([keys.get(each.key) and keys.get(each.key).value for each in puts], [b"blue", b"{}", None])
         self.assertEqual(len(set(msgspec.json.decode(keys.get(KEY).value, type=SlotMap).groups)), 5)
+
+    def test_restored_sessions_continue_in_the_new_epochs(self):
+        """With its old epoch, a session would get a whole history again. Beyond the end, it would skip new messages."""
+        old = self.new_cluster()
+        epochs = {channel: old.publish(1, channel, b"1", b"2", b"3")[0].epoch for channel in CHANNELS}
+        stored = {channel: (epochs[channel], 2 if channel < "c2" else 9, NOW_MS) for channel in CHANNELS}
+        stored["c0"] = ("purged", 2, NOW_MS)
+        devices = [("r", "ann", f"phone{number}") for number in range(6)]  # in all the Raft groups
+        for number, device in enumerate(devices, 1):
+            row = SessionRow(number, ("mqtt", *device), True, {"positions.0": msgspec.msgpack.encode(stored)}, [])
+            self.outcome(partial(slot_of(old.nodes[1].slots, device).line.send, UpdateSessions("n", [], [row])))
+        self.restore(self.download(2), 3)
+        new = {channel: self.cluster.read(1, channel).epoch for channel in CHANNELS}
+        for number, device in enumerate(devices, 1):
+            sessions = slot_of(self.cluster.nodes[1].slots, device).view.held_sessions
+            (session,) = self.outcome(partial(sessions.read, [number], HOLDER))
+            found = [each[:2] for each in msgspec.msgpack.decode(session.parts["positions.0"]).values()]
+            self.assertEqual(found, [["purged", 2], [new["c1"], 2], [new["c2"], 3], [new["c3"], 3]])
+
+    def test_backup_reads_only_what_it_contains(self):
+        """A scan of the whole file in one step would outlast the caller's timeout, and block ``cancel``."""
+        cluster = self.new_cluster()
+        cluster.publish(1, "c0", b"kept")
+        with closing(sqlite3.connect(cluster.slot(1, "c0").view.path)) as file, file:
+            file.execute("INSERT INTO session_frames VALUES (1, 1, x'00', 0)")  # no session refers to it
+        self.assertIn("1 publications", str(self.restore(self.download(1), 3)))
 
     def test_backup_is_not_merged_into_a_running_cluster(self):
         cluster, data = self.new_cluster(), self.mktemp()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from relay.core.sessions import positions
 from relay.core.sessions.persistence import PersistentSession
 from relay.dialects.mqtt import session_state
+from relay.interfaces.records import StoredSession
 from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, publish, subscribe, unsubscribe
 from relay.test.unit.cluster.slots.test_slot_sessions import Case
 
@@ -69,6 +70,17 @@ class GapFillTests(Case):
         self.send(b"new")
         self.reconnect()
         self.assertEqual(self.delivered, [b"new"])
+
+    def test_waiting_messages_do_not_override_stored_positions(self):
+        """After a restore, the positions are in new epochs, but the waiting messages still name the old ones."""
+        self.listen("disk/a")
+        self.ann.lose()
+        self.send(b"1")
+        self.all.run(0.2)
+        (session,) = [each for each in self.all.cores[1].hub.sessions.values() if each.stored is not None]
+        parts = positions.renewed(session.stored.dump_positions(), lambda channel, epoch: ("new", 1))
+        session.stored.restored(StoredSession(1, "mqtt", "", "", "", 1, parts, []), 60, 1)
+        self.assertEqual([each[:2] for _, each in session.stored.positions], [("new", 1)])
 
     def test_continuous_traffic_during_a_partition(self):
         """The isolated node sends nothing that the adopting node will send again."""
