@@ -133,9 +133,9 @@ class ApiKeyAuthenticator:
     def configure(self, config: Api) -> None:
         """Apply a new configuration. Temporary keys take on the new permissions of the key they came from."""
         self._config = config
-        keys = [_caller(f"key {each.name}", each, each.hash.encode()) for each in config.keys]
+        keys = [caller_for(f"key {each.name}", each, each.hash.encode()) for each in config.keys]
         certificates = [
-            _caller(f"certificate {each.name}", each, b"certificate " + each.name.encode())
+            caller_for(f"certificate {each.name}", each, b"certificate " + each.name.encode())
             for each in config.certificates
         ]
         self._known = {each.source: each for each in (*keys, *certificates)}
@@ -147,7 +147,7 @@ class ApiKeyAuthenticator:
             self._known[THIS_MACHINE] = Caller(
                 who="a program", realm="default", permissions=PERMISSIONS[self._local_role], source=THIS_MACHINE
             )
-        self._sources = {_source_of(each) for each in self._known.values()}
+        self._sources = {source_of(each) for each in self._known.values()}
 
     def issue(self, caller: Caller, lifetime_s: float | None = None, once: bool = False) -> str:
         """Issue a temporary key for ``caller`` that is valid on this node only.
@@ -266,7 +266,7 @@ class ApiKeyAuthenticator:
             identity = found if isinstance(found, Identity) else await found
             if _permissions_of(identity) != caller.permissions or identity.permissions.permit != caller.may.permit:
                 raise Unauthenticated("the token's role or permissions have changed (auth.jwt)")
-        elif caller.source and _source_of(caller) not in self._sources:
+        elif caller.source and source_of(caller) not in self._sources:
             raise Unauthenticated(KEY_ENDED)
         if caller.expires_at is not None and self._wall() >= caller.expires_at:
             raise Expired("the login has expired (api.login_s)")
@@ -440,11 +440,11 @@ def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
     """Build the identity for a session that an API caller opens. The session ends with the caller's key or login."""
     return Identity(
         user, caller.realm or "default", permissions_for(permit, user), METHOD, expires_at=caller.expires_at,
-        source=_source_of(caller) if caller.source else "",
+        source=source_of(caller) if caller.source else "",
     )  # fmt: skip
 
 
-def _source_of(caller: Caller) -> str:
+def source_of(caller: Caller) -> str:
     """Return an identifier for the caller's key or certificate.
 
     The identifier changes whenever the caller's realm or permissions change.
@@ -460,7 +460,8 @@ def _permissions_of(identity: Identity) -> frozenset[Permission]:
     return next((found for role, found in PERMISSIONS.items() if role == identity.role), frozenset())
 
 
-def _caller(who: str, config: ApiKey | ApiCertificate, source: bytes) -> Caller:
+def caller_for(who: str, config: ApiKey | ApiCertificate, source: bytes) -> Caller:
+    """Build the caller for an API key or certificate in the configuration."""
     may = Permissions(_permit(config.names))
     return Caller(who=who, realm=config.realm, permissions=PERMISSIONS[config.role], may=may, source=source)
 

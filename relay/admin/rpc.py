@@ -2,13 +2,16 @@
 
 The call's body is the request, as a JSON or MessagePack object. A session needs a ``call`` permission whose pattern
 starts with ``$admin``, such as ``$admin.**`` or ``$admin.session.list``, and it acts in its own realm. If anonymous
-sessions are allowed, sessions from this host have access too, since they could claim any identity anyway.
+sessions are allowed, sessions from this host have access too, since they could claim any identity anyway. A
+session that was opened with an API key is limited to that key's role.
 """
 
 from __future__ import annotations
 
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
+
+import attrs
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema.base import Operation, Reply, Request
@@ -19,19 +22,21 @@ from relay.wire.trace_context import continued
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
 
+    from relay.admin.key_sessions import ApiKeySessions
 
-def add_procedures(application: Application, dispatcher: AdminDispatcher) -> None:
+
+def add_procedures(application: Application, dispatcher: AdminDispatcher, keys: ApiKeySessions) -> None:
     """Register a procedure for each operation. The hub must have an access check for ``PREFIX``."""
     for operation in OPERATIONS.values():
-        handler = _stream(dispatcher, operation) if operation.follows else _procedure(dispatcher, operation)
+        handler = (_stream if operation.follows else _procedure)(dispatcher, operation, keys)
         application.add_own(f"{PREFIX}.{operation.name}", handler)
 
 
 def _procedure(
-    dispatcher: AdminDispatcher, operation: Operation[Any, Any]
+    dispatcher: AdminDispatcher, operation: Operation[Any, Any], keys: ApiKeySessions
 ) -> Callable[..., Awaitable[Reply]]:
     async def procedure(ctx: Context, request: Request) -> Reply:
-        reply: Reply = await dispatcher.execute(operation, request, _caller(ctx))
+        reply: Reply = await dispatcher.execute(operation, request, _caller(ctx, keys))
         return reply
 
     # The application decodes the body according to these annotations.
@@ -40,10 +45,10 @@ def _procedure(
 
 
 def _stream(
-    dispatcher: AdminDispatcher, operation: Operation[Any, Any]
+    dispatcher: AdminDispatcher, operation: Operation[Any, Any], keys: ApiKeySessions
 ) -> Callable[..., AsyncGenerator[Reply, None]]:
     async def procedure(ctx: Context, request: Request) -> AsyncGenerator[Reply, None]:
-        async with aclosing(dispatcher.follow(operation, request, _caller(ctx))) as replies:
+        async with aclosing(dispatcher.follow(operation, request, _caller(ctx, keys))) as replies:
             async for reply in replies:
                 yield reply
 
@@ -51,10 +56,10 @@ def _stream(
     return procedure
 
 
-def _caller(ctx: Context) -> Caller:
+def _caller(ctx: Context, keys: ApiKeySessions) -> Caller:
     session = ctx.session
-    who = f"{session.user or 'nobody'} (session {session.id})"
-    return Caller(
-        who=who, address=session.peer.address if session.peer else "", realm=session.realm.name,
+    caller = keys.caller_of(session.identity) or Caller(who=session.user or "nobody", realm=session.realm.name)
+    return attrs.evolve(
+        caller, who=f"{caller.who} (session {session.id})", address=session.peer.address if session.peer else "",
         trace=continued(None, ctx.message.fields),
     )  # fmt: skip

@@ -33,13 +33,14 @@ _url = click.option(
          "the JSON encoding, ?key=SHA256:… or ?key=first-use for the secure channel, or ?cipher=…&profile=… for KCP. "
          "Repeat it for failover. [RELAY_URL]",
 )  # fmt: skip
+_token = click.option("--token", default="", envvar="RELAY_TOKEN", help="Bearer token or API key. [RELAY_TOKEN]")
 _connection = _options(
     _url,
     click.option("--prefer", is_flag=True, help="Treat the URLs as transports to one server, best first."),
     click.option("--kcp-key", default="", envvar="RELAY_KCP_KEY",
                  help="Key for kcp://. Safer in the environment, where other users cannot see it. [RELAY_KCP_KEY]"),
     click.option("--user", default="", envvar="RELAY_USER", help="User name. [RELAY_USER]"),
-    click.option("--token", default="", envvar="RELAY_TOKEN", help="Bearer token. [RELAY_TOKEN]"),
+    _token,
     click.option("--password", default="", envvar="RELAY_PASSWORD", help="Password of --user. [RELAY_PASSWORD]"),
     click.option("--realm", default="", envvar="RELAY_REALM", help="Realm (tenant). [RELAY_REALM]"),
     click.option("--device", default="", help="Device name to connect with."),
@@ -219,14 +220,15 @@ def presence(**options: Any) -> None:
 
 @click.command()
 @_url
+@_token
 @click.option("--timeout", "timeout_s", type=FiniteRange(min=0.001), default=5.0, show_default=True)
 @_json
-def status(urls: tuple[str, ...], timeout_s: float, as_json: bool) -> None:
+def status(urls: tuple[str, ...], token: str, timeout_s: float, as_json: bool) -> None:
     """Show a node's health, readiness and main metrics.
 
     --url may be the node's HTTP, WebSocket or TCP address. The exit status is 0 if the node is healthy and ready, 1 if
-    it is not, and 3 if it cannot be reached.
+    it is not, and 3 if it cannot be reached. To see the metrics from another machine, pass an API key as --token.
     """
     from relay.cli.client_status import status_of
 
-    raise SystemExit(status_of(urls[0], timeout_s, as_json))
+    raise SystemExit(status_of(urls[0], timeout_s, as_json, token))

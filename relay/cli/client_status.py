@@ -75,10 +75,13 @@ def samples(text: str) -> dict[str, float]:
     return sums
 
 
-def _get(url: str, timeout_s: float) -> tuple[int, str, str]:
+def _get(url: str, timeout_s: float, token: str = "") -> tuple[int, str, str]:
     """Fetch ``url`` and return its status, its body and the URL after redirects. Raises ``CannotConnect``."""
     try:
-        with urllib.request.urlopen(url, timeout=timeout_s) as answer:
+        request = urllib.request.Request(url)
+        if token:
+            request.add_unredirected_header("Authorization", f"Bearer {token}")
+        with urllib.request.urlopen(request, timeout=timeout_s) as answer:
             return answer.status, answer.read(BYTES_MAX).decode(errors="replace"), answer.url
     except urllib.error.HTTPError as error:
         with error:
@@ -99,7 +102,7 @@ def _readiness(text: str) -> tuple[str, list[dict[str, object]]]:
     return found.status, found.problems
 
 
-def status_of(url: str, timeout_s: float, as_json: bool) -> int:
+def status_of(url: str, timeout_s: float, as_json: bool, token: str = "") -> int:
     """Print the node's state. Return 0 if it is healthy and ready, 1 if it is not, or 3 if it is unreachable."""
     try:
         page = page_of(url)
@@ -109,9 +112,11 @@ def status_of(url: str, timeout_s: float, as_json: bool) -> int:
             # Older nodes do not redirect from their stream port, so try the default HTTP port.
             page = page_of(url, HTTP_PORT)
             health, health_text, place = _get(f"{page}/healthz", timeout_s)
+        if urlsplit(place).hostname != urlsplit(page).hostname:
+            token = ""  # A redirect must not send the credential to another host.
         page = place.removesuffix("/healthz")
         ready, ready_text, _ = _get(f"{page}/readyz", timeout_s)
-        metrics_status, metrics_text, _ = _get(f"{page}/metrics", timeout_s)
+        metrics_status, metrics_text, _ = _get(f"{page}/metrics", timeout_s, token.strip())
     except (CannotConnect, ConfigError) as error:
         show_error(error, as_json)
         return exit_status(error)

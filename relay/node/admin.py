@@ -93,7 +93,7 @@ class AdminService(NodeService):
             lambda: node.draining or gate.draining.on, refusals, self.log_buffer,
         )  # fmt: skip
         self._figures = operations.figures
-        add_procedures(core.application, dispatcher)
+        add_procedures(core.application, dispatcher, authenticators.api_keys)
         hub.provide(core.application.providers())
         self._install_guard(config)
         keys = ApiKeyAuthenticator(

@@ -12,12 +12,15 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 
+from relay.admin.auth import UNKNOWN
+from relay.admin.key_sessions import ApiKeySessions, looks_like_key
 from relay.config import Config
 from relay.core.auth.chain import AuthenticatorChain, credential_settings, external_credential_setting
 from relay.core.auth.dynamic import ProcedureCaller, install_authorizer
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
+from relay.errors import Unauthenticated
 from relay.interfaces import IPeer
 from relay.node.checks.warnings import anonymous_name_warnings
 from relay.node.core import CoreService
@@ -33,7 +36,7 @@ log = Logger()
 class AuthService(NodeService):
     """Authenticates clients.
 
-    It uses the configured authenticators, the authenticators of plugins, and the Redis user directory.
+    It uses the API keys, the configured authenticators, the authenticators of plugins, and the Redis user directory.
     """
 
     def __init__(self, node: NodeServices) -> None:
@@ -44,6 +47,7 @@ class AuthService(NodeService):
         self.revocations = Revocations(
             Path(config.data), time.time, partial(deferToThreadPool, node.reactor, self._threads), node.owns_data
         )
+        self.api_keys = ApiKeySessions(config)
         self._users = _users_in_redis(node)
         self._authentication = self._made(config)
         self._realms = _realms(config)
@@ -53,7 +57,15 @@ class AuthService(NodeService):
 
     def identify(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
         """Authenticate a client's hello frame. See ``AuthenticatorChain.identify``."""
-        found = self._authentication.identify(hello, peer, self._realms.get(peer.listener, "default"))
+        by_key = self.api_keys.identify(hello, peer.listener)
+        if by_key is not None:
+            return by_key
+        try:
+            found = self._authentication.identify(hello, peer, self._realms.get(peer.listener, "default"))
+        except Unauthenticated:
+            if looks_like_key(hello.token):
+                raise Unauthenticated(UNKNOWN) from None
+            raise
         return found if self._users is None else self._users.let_in(found)
 
     async def of_token(self, token: str) -> Identity:
@@ -77,6 +89,7 @@ class AuthService(NodeService):
         made = self._made(config)
         self._authentication.stop()
         self._authentication = made
+        self.api_keys.configure(config)
         self._node[CoreService].sessions.rights.review_all()
         self._realms = _realms(config)
 

@@ -16,6 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.sessions import SCAN_BATCH_SIZE, SessionOperations
+from relay.admin.key_sessions import ApiKeySessions
 from relay.admin.rpc import add_procedures
 from relay.admin.schema import sessions as operations
 from relay.admin.schema.catalog import OPERATIONS, PREFIX
@@ -323,7 +324,7 @@ class ProcedureTests(OperationsCase):
     def setUp(self) -> None:
         super().setUp()
         application = Application(FakeNode(), Handlers(), self.core.clock, self.core.hub.metrics)
-        add_procedures(application, self.dispatcher)
+        add_procedures(application, self.dispatcher, ApiKeySessions(self.core.hub.config))
         self.core.hub.local.update(application.providers())
         self.door = self.core.hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, False)
 

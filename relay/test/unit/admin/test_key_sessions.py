@@ -1,0 +1,102 @@
+"""Tests for sessions that are opened with an API key, as the ``relay`` command opens them."""
+
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.admin.auth import hash_of
+from relay.admin.key_sessions import ApiKeySessions
+from relay.admin.rpc import add_procedures
+from relay.admin.schema.catalog import PREFIX
+from relay.app import Application
+from relay.config import Config, Handlers, Listener
+from relay.config.api import Api, ApiKey
+from relay.config.listener import Http
+from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.test.support.fakes_app import FakeNode
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.credentials import Credentials
+from relay.wire import kinds
+from relay.wire.handshake import Hello
+
+
+def key(name, role, **more):
+    return ApiKey(name=name, hash=hash_of(f"relay_{name}"), role=role, **more)
+
+
+ROLES = ("read", "publish", "operate", "admin")
+KEYS = (
+    *(key(role, role) for role in ROLES),
+    key("shop", "admin", realm="shop"),
+    key("everywhere", "admin", realm=""),
+    key("narrow", "operate", names=("room.*",)),
+)
+CONFIG = Config(api=Api(keys=KEYS), listeners=(Listener(name="public", address="tcp:1", http=Http(api=False)),))
+
+
+class KeySessionTests(SynchronousTestCase):
+    def setUp(self):
+        self.core = core = Core(CONFIG)
+        self.credentials = Credentials(self.mktemp(), core)
+        self.keys = ApiKeySessions(CONFIG)
+        chain = core.identify
+        core.identify = lambda hello, peer: self.keys.identify(hello, peer.listener) or chain(hello, peer)
+        application = Application(FakeNode(), Handlers(), core.clock, core.hub.metrics)
+        add_procedures(application, self.credentials.dispatcher, self.keys)
+        core.hub.local.update(application.providers())
+        core.hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, False)
+
+    def answer(self, name, kind, target, body=None, **hello):
+        guest = self.core.guest(token=f"relay_{name}", **hello)
+        return guest.answer(guest.send(kind, target, body))
+
+    def allowed(self, kind, target, body=None, names=ROLES):
+        """Return the names of the keys whose request succeeds. The others must be denied."""
+        codes = {name: self.answer(name, kind, target, body).get(kinds.ERROR_CODE) for name in names}
+        self.assertLessEqual(set(codes.values()), {None, errors.Denied.code})
+        return [name for name, code in codes.items() if code is None]
+
+    def identity(self, name, listener="test", **hello):
+        return self.keys.identify(Hello(token=f"relay_{name}", **hello), listener)
+
+    def test_role_limits_admin_operations(self):
+        self.assertEqual(self.allowed(kinds.PULL, "$admin.session.list", {}), ["read", "operate", "admin"])
+        self.assertEqual(self.allowed(kinds.PULL, "$admin.session.end", {"user": "ann"}), ["operate", "admin"])
+
+    def test_role_and_names_limit_messages(self):
+        self.assertEqual(self.allowed(kinds.PUBLISH, "news", b"x"), ["publish", "operate", "admin"])
+        self.assertEqual(self.allowed(kinds.SUBSCRIBE, "news"), ["read", "operate", "admin"])
+        self.assertEqual(self.allowed(kinds.PUBLISH, "news", b"x", ["narrow"]), [])
+        self.assertEqual(self.allowed(kinds.PUBLISH, "room.1", b"x", ["narrow"]), ["narrow"])
+
+    def test_cluster_procedures_need_node_wide_admin_key(self):
+        for segment in ("$raft", "$backup", "$config"):
+            guard = SystemProcedureGuard(segment, False)
+            opened = [each.name for each in KEYS if guard.opens_to(self.identity(each.name), None)]
+            self.assertEqual(opened, ["admin", "everywhere"])
+
+    def test_realm(self):
+        self.core.guest(token="relay_read")
+        for name, hello in (("shop", {}), ("everywhere", {"realm": "shop"})):
+            page = msgspec.json.decode(self.answer(name, kinds.PULL, "$admin.session.list", {}, **hello).body)
+            self.assertEqual({each["realm"] for each in page["sessions"]}, {"shop"})
+        self.assertEqual(self.keys.caller_of(self.identity("everywhere")).realm, "")
+        for name, realm in (("shop", "default"), ("admin", "shop")):
+            self.assertRaises(errors.Unauthenticated, self.identity, name, realm=realm)
+
+    def test_key_cannot_claim_a_user(self):
+        self.assertEqual(self.identity("admin", user="ann").user, "")
+
+    def test_listener_without_api_rejects_keys(self):
+        self.assertIn("http.api", str(self.assertRaises(errors.Unauthenticated, self.identity, "admin", "public")))
+
+    def test_other_tokens_are_left_to_the_authenticators(self):
+        self.assertIsNone(self.identity("unknown"))
+
+    def test_session_ends_with_its_key(self):
+        kept, removed = self.core.guest(token="relay_read"), self.core.guest(token="relay_admin")
+        identity = self.identity("admin")
+        self.keys.configure(Config(api=Api(keys=KEYS[:1])))
+        self.assertRaises(errors.Unauthenticated, self.keys.caller_of, identity)
+        self.credentials.reload(api=Api(keys=KEYS[:1]))
+        self.assertEqual((kept.peer.closed, removed.peer.closed), (None, kinds.REVOKED))
