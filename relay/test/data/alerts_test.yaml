@@ -1,4 +1,4 @@
-# For "promtool test rules", beside a copy of docs/examples/production/alerts.yaml: one node, without a cluster.
+# For "promtool test rules", beside a copy of deploy/monitoring/alerts.yaml: one node, without a cluster.
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 tests:
@@ -42,7 +42,7 @@ tests:
           - exp_labels: {severity: page, instance: a, job: relay}
             exp_annotations:
               summary: "a is not responding"
-              description: "Check systemctl status relay and the end of the node's log."
+              description: "Check the state of the service or container, and the end of the node's log."
       - eval_time: 20m
         alertname: RelayQueueStands
         exp_alerts: []

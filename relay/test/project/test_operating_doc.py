@@ -1,17 +1,13 @@
-"""Checks each snippet that docs/deployment tells operators to copy, using the program it is written for."""
+"""Tests for ``relay init``, with which the deployment pages begin."""
 
 from __future__ import annotations
 
 import errno
-import os
 import re
 import shutil
-import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
-import yaml
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -19,9 +15,7 @@ from relay.admin.auth import hash_of
 from relay.cli.config_check import examine
 from relay.cli.main import cli
 from relay.config.loader import load as config_load
-from relay.config.loader.env import override
 from relay.node.checks import preflight
-from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
 
 
@@ -32,54 +26,6 @@ class CopyCase(SynchronousTestCase):
         require("docs")
         self.folder = Path(tempfile.mkdtemp(prefix="relay-operating-"))
         self.addCleanup(shutil.rmtree, self.folder, True)
-
-    def block(self, page: str, begins: str) -> str:
-        """Return the code block of a deployment page that starts with ``begins``."""
-        text = (DOCS / "deployment" / page).read_text("utf-8")
-        blocks = re.findall(r"^```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-        (found,) = [each for each in blocks if each.startswith(begins)]
-        return str(found)
-
-
-class CopiedTests(CopyCase):
-    """Unit, rotation, containers."""
-
-    def test_systemd_accepts_unit(self) -> None:
-        """systemd has nothing against it, once the programs are where they are installed."""
-        analyze = require("systemd-analyze")
-        text = self.block("systemd.md", "[Unit]").replace("/opt/relay/bin", os.path.dirname(sys.executable))
-        unit = self.folder / "relay.service"
-        unit.write_text(text)
-        done = subprocess.run([analyze, "verify", "--man=no", str(unit)], capture_output=True, text=True, check=False)
-        said = [line for line in done.stderr.splitlines() if "relay.service" in line]
-        self.assertEqual((done.returncode, said), (0, []), done.stderr)
-
-    def test_logrotate_rules_rotate_log(self) -> None:
-        """logrotate takes the rules, and moves a log away that the node then begins anew."""
-        logrotate = require("logrotate")
-        log = self.folder / "relay.log"
-        log.write_text("a line\n")
-        rules = self.folder / "rules"
-        rules.write_text(self.block("systemd.md", "/var/log/relay").replace("/var/log/relay", str(self.folder)))
-        rules.chmod(0o600)
-        command = [logrotate, "--force", "--state", str(self.folder / "state"), str(rules)]
-        subprocess.run(command, check=True, capture_output=True)
-        self.assertEqual((log.exists(), (self.folder / "relay.log.1").read_text()), (False, "a line\n"))
-
-    def test_container_files_are_valid(self) -> None:
-        """The compose file's variables make the configuration of ``relay init`` one that others reach; the Dockerfile
-        starts the node by options that there are."""
-        compose = yaml.safe_load(self.block("docker.md", "services:"))["services"]["relay"]
-        file = str(self.folder / "relay.yaml")
-        self.assertEqual(CliRunner().invoke(cli, ["init", file]).exit_code, 0)
-        tree: dict[str, object] = yaml.safe_load(Path(file).read_text())
-        override(tree, compose["environment"])
-        self.assertEqual([each["address"] for each in tree["listeners"]], ["tcp:8080", "tcp:8000"])  # type: ignore[attr-defined]
-        self.assertEqual(examine(file, compose["environment"])[0], [])
-        docker = self.block("docker.md", "FROM")
-        self.assertIn('ENTRYPOINT ["relay", "run", "--no-banner"]', docker)
-        exposed = re.findall(r"^EXPOSE (.*)$", docker, re.MULTILINE)[0].split()
-        self.assertEqual([each.split(":")[1] for each in compose["ports"]], exposed)
 
 
 class InitTests(CopyCase):

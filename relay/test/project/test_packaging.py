@@ -30,17 +30,19 @@ from relay.test.support.servers.node_process import NodeProcess
 from relay.testing import RelayServer
 from relay.util import extras
 
-DIRECTORIES = (".ci", "bench", "bin", "clients", "docs", "relay", "twisted")
+DIRECTORIES = (".ci", "bench", "bin", "clients", "deploy", "docs", "relay", "twisted")
 FILES = (
-    "CONTRIBUTING.md", "LICENSE", "MANIFEST.in", "README.md", "SECURITY.md", "mkdocs.yml", "pyproject.toml", "setup.py",
+    ".dockerignore", "CONTRIBUTING.md", "LICENSE", "MANIFEST.in", "README.md", "SECURITY.md", "mkdocs.yml",
+    "pyproject.toml", "setup.py",
 )  # fmt: skip
 GENERATED = shutil.ignore_patterns(
     "__pycache__", "*.so", ".build", "dropin.cache", "node_modules", "relay-data", "twistd.log", "twistd.pid",
-    "build", "dist", "*.egg-info",
+    "build", "dist", "*.egg-info", "secrets.env",
 )  # fmt: skip
 LEFTOVERS = (
     "bench/.build/load",
     "clients/python/build/lib/relay_messaging_client.pth",
+    "deploy/docker/secrets.env",
     "docs/examples/wamp/node_modules/autobahn/index.js",
     "docs/examples/wamp/relay-data/relay.db",
     "relay/__pycache__/tap.cpython-311.pyc",

@@ -1,4 +1,7 @@
-"""Runs the files in ``docs/examples/production`` with the real programs, changing only ports and paths."""
+"""Runs the files in ``docs/examples/production``, ``deploy/systemd`` and ``deploy/monitoring`` with the real programs.
+
+Only ports and paths are changed.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,24 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
+from relay.cli.main import cli
 from relay.client import aio
 from relay.client.options import ClientOptions, TlsFiles
 from relay.errors import Expired, Unauthenticated
 from relay.test.interop.protocols.test_front_proxies import Proxy
-from relay.test.support.paths import DATA, EXAMPLES
+from relay.test.support.deployment import run_relay, status_of
+from relay.test.support.paths import DATA, DEPLOY, DOCS, EXAMPLES
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
 
 PRODUCTION = EXAMPLES / "production"
+MONITORING = DEPLOY / "monitoring"
+SYSTEMD = DEPLOY / "systemd"
 
 
 class Production(SynchronousTestCase):
@@ -37,17 +45,20 @@ class Production(SynchronousTestCase):
         self.folder = Path(tempfile.mkdtemp(prefix="relay-production-"))
         self.addCleanup(shutil.rmtree, self.folder)
         self.key = self.folder / "token-key"
-        self.key.write_text("s" * 44 + "\n")
+        command = [sys.executable, str(PRODUCTION / "configure.py"), str(self.folder)]
+        printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+        self.backend, self.operator = re.findall(r"relay_[\w-]{43}", printed)
+        self.admin = free_port()
 
     def node(self) -> NodeProcess:
         """With the example's configuration."""
-        config: dict[str, Any] = yaml.safe_load((PRODUCTION / "relay.yaml").read_text())
+        config: dict[str, Any] = yaml.safe_load((self.folder / "relay.yaml").read_text())
         node = NodeProcess()
         self.addCleanup(node.close)
-        web, local = config["listeners"]
+        web, local, admin = config["listeners"]
         web["address"] = web["address"].replace("8080", str(node.web))
         local["address"] = local["address"].replace("8000", str(node.stream))
-        config["auth"]["jwt"][0]["secret"]["file"] = str(self.key)
+        admin["address"] = admin["address"].replace("9080", str(self.admin))
         config["log"]["file"] = str(self.folder / "relay.log")
         config["data"] = str(self.folder / "data")
         node.config = config
@@ -85,11 +96,51 @@ class Production(SynchronousTestCase):
 
         asyncio.run(asyncio.wait_for(talk(), 60))
         self.assertIn('"ann"', (self.folder / "relay.log").read_text().replace("'", '"'))
+        self.check_back_end(node, port, certificate)
+        self.check_browser(port, certificate)
+        self.check_operator(node)
+
+    def check_back_end(self, node, port, certificate):
+        """The back end's key publishes through nginx and enqueues for a worker, but cannot read."""
+        bearer = {"Authorization": f"Bearer {self.backend}"}
+        self.assertEqual(status_of(port, "/api/v1/publish/room.1", bearer, b"hi", certificate), 200)
+        self.assertEqual(status_of(port, "/api/v1/publish/room.1", {}, b"hi", certificate), 401)
+        self.relay(node, self.backend, "queue", "enqueue", "jobs.mail", "a job")
+        self.relay(node, self.backend, "session", "list", fails_with="permission")
+        create = ["token", "create", "mailer", "--consume", "jobs.**", "--config", str(self.folder / "relay.yaml")]
+        worker = CliRunner().invoke(cli, create).stdout.strip()
+        self.assertIn("a job", self.relay(node, worker, "queue", "consume", "jobs.mail", "--count", "1"))
+
+    def check_browser(self, port, certificate):
+        """Only pages of the listed origin get a WebSocket, and the public sees no pages or metrics."""
+        upgrade = {
+            "Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13",
+            "Sec-WebSocket-Key": "AAAAAAAAAAAAAAAAAAAAAA==", "Sec-WebSocket-Protocol": "relay.v1.bin",
+        }  # fmt: skip
+        for origin, status in (("https://app.example.org", 101), ("https://other.example.org", 403)):
+            self.assertEqual(status_of(port, "/ws", {**upgrade, "Origin": origin}, ca=certificate), status)
+        for path in ("/", "/console", "/api/v1/openapi.json", "/metrics"):
+            self.assertIn(status_of(port, path, ca=certificate), (401, 404), path)
+
+    def check_operator(self, node):
+        """One key opens the console and authorizes commands."""
+        self.assertEqual(status_of(self.admin, "/console"), 200)
+        bearer = {"Authorization": f"Bearer {self.operator}", "Content-Type": "application/json"}
+        self.assertEqual(status_of(self.admin, "/api/v1/login", bearer, b"{}"), 200)
+        self.assertIn("sessions", json.loads(self.relay(node, self.operator, "session", "list", "--json")))
+        self.relay(node, "relay_" + "x" * 43, "session", "list", fails_with="unknown API key")
+
+    def relay(self, node, token, *arguments, fails_with=""):
+        """Run a command against the node, check its outcome, and return its output."""
+        done = run_relay(*arguments, "--url", node.tcp, "--token", token)
+        self.assertEqual(done.returncode != 0, bool(fails_with), done.stderr)
+        self.assertIn(fails_with, done.stderr)
+        return done.stdout
 
     def test_alerts_use_existing_metrics(self) -> None:
         """Every metric that an alert looks at is one of a node or of a cluster."""
         node = self.node()
-        groups = yaml.safe_load((PRODUCTION / "alerts.yaml").read_text())["groups"]
+        groups = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
         there = {re.split(r"[{ ]", line)[2] if line.startswith("# TYPE") else "" for line in _page(node).splitlines()}
         for group in groups[:2]:
             for rule in group["rules"]:
@@ -111,7 +162,7 @@ class Production(SynchronousTestCase):
         labels: dict[str, set[str]] = {}
         for name, found in re.findall(r"^(\w+)\{(.*)\}", page, re.MULTILINE):
             labels.setdefault(name, set()).update(re.findall(r'(\w+)="', found))
-        board = json.loads((PRODUCTION / "grafana.json").read_text())
+        board = json.loads((MONITORING / "grafana.json").read_text())
         panels = [inner for each in board["panels"] for inner in (each, *each.get("panels", ()))]
         self.assertEqual(len({each["id"] for each in panels}), len(panels))
         asked = [(each["title"], target["expr"]) for each in panels for target in each.get("targets", ())]
@@ -136,7 +187,7 @@ class Production(SynchronousTestCase):
         """Prometheus takes rules and configuration, and the alerts come and go as they should on one node."""
         promtool = require("promtool")
         for name in ("alerts.yaml", "prometheus.yaml"):
-            shutil.copy(PRODUCTION / name, self.folder)
+            shutil.copy(MONITORING / name, self.folder)
         shutil.copy(DATA / "alerts_test.yaml", self.folder)
         for words in ("check rules alerts.yaml", "check config prometheus.yaml", "test rules alerts_test.yaml"):
             done = subprocess.run([promtool, *words.split()], cwd=self.folder, capture_output=True, text=True)
@@ -145,19 +196,26 @@ class Production(SynchronousTestCase):
     def test_systemd_accepts_unit(self) -> None:
         """systemd takes the unit."""
         analyze = require("systemd-analyze")
-        text = (PRODUCTION / "relay.service").read_text().replace("/opt/relay/bin", str(Path(sys.executable).parent))
+        text = (SYSTEMD / "relay.service").read_text().replace("/opt/relay/bin", str(Path(sys.executable).parent))
         unit = self.folder / "relay.service"
         unit.write_text(text.replace("User=relay", "User=root"))
         done = subprocess.run([analyze, "verify", str(unit)], capture_output=True, text=True)
         about = [line for line in done.stderr.splitlines() if "relay.service" in line]
         self.assertEqual((done.returncode, about), (0, []))
 
+    def test_documented_socket_is_writable_under_unit(self) -> None:
+        """The manual puts Unix sockets in the unit's runtime directory, because the rest of /run is read-only."""
+        (directory,) = re.findall(r"^RuntimeDirectory=(.*)", (SYSTEMD / "relay.service").read_text(), re.MULTILINE)
+        for page in ("deployment/systemd.md", "integrations/transports.md"):
+            sockets = re.findall(r"unix:(/run/[\w/.]+)", (DOCS / page).read_text())
+            self.assertEqual({Path(each).parent for each in sockets}, {Path("/run", directory)}, page)
+
     def test_logrotate_rules_rotate_log(self) -> None:
         """logrotate takes its file, and relay begins a new log with its next line."""
         logrotate = require("logrotate")
         log = self.folder / "relay.log"
         node = self.node()
-        text = (PRODUCTION / "logrotate").read_text().replace("/var/log/relay/*.log", str(log))
+        text = (SYSTEMD / "logrotate").read_text().replace("/var/log/relay/*.log", str(log))
         rules = self.folder / "rules"
         rules.write_text(text.replace("su relay relay", "su root root"))
         command = [logrotate, "--force", "--state", str(self.folder / "state"), str(rules)]

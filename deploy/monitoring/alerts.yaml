@@ -8,7 +8,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} is not responding"
-          description: "Check systemctl status relay and the end of the node's log."
+          description: "Check the state of the service or container, and the end of the node's log."
       - alert: RelayRestarts
         expr: changes(process_start_time_seconds{job="relay"}[15m]) > 2
         labels: {severity: page}

@@ -1,0 +1,31 @@
+# Build this from the top of a checkout. See docs/deployment/docker.md.
+#
+#   docker build -f deploy/docker/Dockerfile --build-arg EXTRAS=redis,grpc -t relay .
+
+ARG PYTHON_VERSION=3.13
+
+# This image has a C compiler for relay's extensions; the slim one does not.
+FROM python:${PYTHON_VERSION} AS build
+# Optional dependencies from pyproject.toml, separated by commas.
+ARG EXTRAS=""
+COPY . /usr/src/relay
+RUN pip wheel --no-cache-dir --wheel-dir /wheels "/usr/src/relay${EXTRAS:+[$EXTRAS]}"
+
+FROM python:${PYTHON_VERSION}-slim
+RUN --mount=from=build,source=/wheels,target=/wheels pip install --no-cache-dir --no-index /wheels/*.whl \
+    && python -m relay.core.fastpath.check \
+    && useradd --uid 10001 --user-group --no-create-home --home-dir /var/lib/relay relay \
+    && install -d -o relay -g relay /var/lib/relay \
+    && install -d /etc/relay
+COPY --chmod=644 deploy/docker/relay.yaml /etc/relay/relay.yaml
+# Numeric, so that Kubernetes can verify runAsNonRoot.
+USER 10001:10001
+WORKDIR /var/lib/relay
+VOLUME /var/lib/relay
+ENV PYTHONUNBUFFERED=1
+# HTTP and WebSocket, TCP clients, the console and metrics, and other nodes.
+EXPOSE 8080 8000 9080 7400
+HEALTHCHECK --interval=10s --start-period=60s \
+    CMD ["python", "-c", "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8080/readyz', timeout=5)"]
+ENTRYPOINT ["relay"]
+CMD ["run", "--config=/etc/relay/relay.yaml"]

@@ -1,0 +1,24 @@
+# One node. See docs/deployment/docker.md.
+name: relay
+
+services:
+  relay:
+    build:
+      context: ../..
+      dockerfile: deploy/docker/Dockerfile
+      args:
+        EXTRAS: ${EXTRAS:-}
+    env_file:
+      - {path: secrets.env, format: raw}        # raw, because the hashes contain "$"
+    ports:
+      - 127.0.0.1:8080:8080
+      - 127.0.0.1:8000:8000
+      - 127.0.0.1:9080:9080
+    volumes:
+      - ./relay.yaml:/etc/relay/relay.yaml:ro
+      - data:/var/lib/relay
+    ulimits: {nofile: 1048576}
+    restart: unless-stopped
+
+volumes:
+  data:

@@ -1,0 +1,73 @@
+# See docs/deployment/kubernetes.md.
+
+image:
+  # Required. No image is published: build deploy/docker/Dockerfile and push it to your own registry.
+  repository: ""
+  tag: ""                               # empty: the chart's appVersion
+  pullPolicy: IfNotPresent
+  pullSecrets: []                       # [{name: my-registry}]
+
+# 1 is a single node; 3 or 5 is a cluster. It cannot be changed after the installation.
+replicas: 3
+
+# Set one of these two. The variables are those that deploy/make_secrets.py writes.
+existingSecret: ""                      # the name of a Secret that holds them
+secrets: {}                             # or their values, from which the chart creates a Secret
+
+# Settings for the three listeners. The chart sets their names and addresses.
+listeners:
+  web:                                  # port 8080: browsers, apps and your back end
+    protocols: [http, websocket]
+    websocket: {origins: []}            # the sites whose pages may connect
+    proxies: {trusted: []}              # the network of your ingress controller
+    http: {demo: false, console: false, openapi: false, metrics: "off"}
+  stream:                               # port 8000: TCP clients and the relay command
+    protocols: [relay]
+  admin:                                # port 9080: the console, metrics and probes
+    protocols: [admin]
+    http: {metrics_networks: []}        # networks that may read /metrics without a key
+
+# The rest of relay's configuration. Helm merges maps with these defaults, but replaces lists.
+config:
+  auth:
+    order: [jwt]
+    jwt:
+      - name: app
+        algorithms: [HS256]
+        secret: {env: TOKEN_KEY}
+        permissions:                    # for tokens without a permissions claim
+          publish: ["room.*", "users.{user}.**"]
+          subscribe: ["room.*", "users.{user}.**"]
+          presence: ["room.*"]
+  api:
+    keys:                               # add your own keys after these two, which are matched by position
+      - {name: backend, role: publish}  # its hash is RELAY_API__KEYS__0__HASH
+      - {name: operator, role: admin}   # its hash is RELAY_API__KEYS__1__HASH
+  channels:
+    - {pattern: "room.*", history: {kind: durable, messages_max: 1000}}
+  timing:
+    unready_s: 5                        # time for Kubernetes to take a stopping pod out of the service
+  log:
+    format: json
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+persistence:
+  size: 20Gi
+  storageClass: ""                      # empty: the default class
+
+resources:
+  requests: {cpu: 500m, memory: 512Mi}
+
+readinessPath: ""                       # empty: /readyz, or /readyz?exclude=disk for a single node
+terminationGracePeriodSeconds: 60       # time for the sessions to migrate
+
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []
+affinity: {}                            # empty: prefer a different host for each pod
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []

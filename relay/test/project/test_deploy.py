@@ -1,0 +1,299 @@
+"""Checks the Dockerfile, the Compose files and the Helm chart, as far as that is possible without containers."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+import urllib.error
+from base64 import b64decode
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import yaml
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.admin.auth import hash_of
+from relay.bench.ports import free_port
+from relay.cli.config_check import examine
+from relay.cli.main import cli
+from relay.config.loader.load import load
+from relay.test.support.deployment import RELAY, run_relay, status_of
+from relay.test.support.paths import DEPLOY, DOCS, ROOT
+from relay.test.support.requirements import require
+from relay.test.support.servers.conda import conda_prefix
+from relay.test.support.servers.kubernetes import KubernetesApiServer
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.registry_servers import EtcdServer
+
+HELM = "kubernetes-helm=4.2.0"
+COMPOSE = "docker-compose=5.5.1"
+CHART = DEPLOY / "helm" / "relay"
+DOCKER = DEPLOY / "docker"
+CONFIG_PATH = "/etc/relay/relay.yaml"
+NAMESPACE = "chat"
+
+
+class DeployCase(SynchronousTestCase):
+    """Creates secrets as the manual says."""
+
+    def setUp(self):
+        require("docs")
+        self.folder = Path(tempfile.mkdtemp(prefix="relay-deploy-"))
+        self.addCleanup(shutil.rmtree, self.folder)
+        self.secrets_file = self.folder / "secrets.env"
+        printed = self.output(sys.executable, DEPLOY / "make_secrets.py", self.secrets_file)
+        self.backend, self.operator = re.findall(r"relay_[\w-]{43}", printed)
+        self.secrets = dict(line.split("=", 1) for line in self.secrets_file.read_text().splitlines())
+
+    def output(self, *command):
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        return done.stdout
+
+    def checked(self, text, environment):
+        """Check a container's configuration as ``relay config check`` does, and return it."""
+        file = self.folder / "checked.yaml"
+        file.write_text(text.replace("/var/lib/relay", str(self.folder)))
+        self.assertEqual(examine(str(file), environment)[0], [])
+        config = load(str(file), environment)
+        self.assertEqual(
+            [(key.role, key.hash) for key in config.api.keys],
+            [("publish", hash_of(self.backend)), ("admin", hash_of(self.operator))],
+        )
+        return config
+
+
+def ports_of(config):
+    return {int(each.address.removeprefix("tcp:")) for each in config.listeners}
+
+
+class DockerTests(DeployCase):
+    def services(self, name):
+        """Return the services of a Compose file, as Compose resolves them."""
+        shutil.copy(DOCKER / name, self.folder)
+        compose = conda_prefix(COMPOSE) / "bin" / "docker-compose"
+        return json.loads(self.output(compose, "-f", self.folder / name, "config", "--format=json"))["services"]
+
+    def config_of(self, service):
+        """Return the configuration that a service's container would load."""
+        (mount,) = [each for each in service["volumes"] if each["target"] == CONFIG_PATH]
+        environment = {name: value.replace("$$", "$") for name, value in service["environment"].items()}
+        config = self.checked((DOCKER / Path(mount["source"]).name).read_text(), environment)
+        self.assertEqual({each["target"] for each in service["ports"]}, ports_of(config))
+        self.assertEqual({each["host_ip"] for each in service["ports"]}, {"127.0.0.1"})
+        self.assertTrue((ROOT / service["build"]["dockerfile"]).is_file())
+        return config
+
+    def test_secrets_are_private_and_never_overwritten(self):
+        before = self.secrets_file.read_text()
+        again = subprocess.run([sys.executable, DEPLOY / "make_secrets.py", self.secrets_file], capture_output=True)
+        self.assertIn(b"already exists", again.stderr)
+        self.assertEqual((self.secrets_file.read_text(), self.secrets_file.stat().st_mode & 0o777), (before, 0o600))
+
+    def test_single_node(self):
+        (service,) = self.services("compose.yaml").values()
+        self.assertIsNone(self.config_of(service).cluster)
+
+    def test_three_nodes(self):
+        """Each node has its own number, volume and host ports, and the peers' addresses name the right services."""
+        services = self.services("compose.cluster.yaml")
+        for name, service in services.items():
+            cluster = self.config_of(service).cluster
+            addresses = {peer.node: peer.address for peer in cluster.peers}
+            self.assertEqual((len(addresses), addresses[cluster.node]), (3, f"tcp:{name}:7400"))
+            self.assertEqual((cluster.listen, str(cluster.secret)), ("tcp:7400", self.secrets["CLUSTER_SECRET"]))
+        volumes = {each["source"] for one in services.values() for each in one["volumes"] if each["type"] == "volume"}
+        published = {each["published"] for one in services.values() for each in one["ports"]}
+        self.assertEqual((len(volumes), len(published)), (3, 9))
+
+    def test_image_starts_node_with_banner(self):
+        text = (DOCKER / "Dockerfile").read_text()
+        entry_point, (name, *options) = map(json.loads, re.findall(r"^(?:ENTRYPOINT|CMD) (.*)", text, re.MULTILINE))
+        self.assertEqual((entry_point, options), (["relay"], [f"--config={CONFIG_PATH}"]))
+        self.assertIsNotNone(cli.get_command(None, name))
+        exposed = set(map(int, re.search(r"^EXPOSE (.*)", text, re.MULTILINE)[1].split()))
+        self.assertLessEqual(ports_of(self.checked((DOCKER / "relay.yaml").read_text(), self.secrets)), exposed)
+
+    def test_extras(self):
+        """The build argument becomes a pip requirement, and the manual lists the extras that exist."""
+        requirement = re.search(r"pip wheel .* (\S+)$", (DOCKER / "Dockerfile").read_text(), re.MULTILINE)[1]
+        for extras, suffix in (("", ""), ("redis,grpc", "[redis,grpc]")):
+            expanded = self.output("sh", "-c", f"EXTRAS={extras}; echo {requirement}")
+            self.assertEqual(expanded, f"/usr/src/relay{suffix}\n")
+        row = re.search(r"^\| `EXTRAS` .*", (DOCS / "deployment" / "docker.md").read_text(), re.MULTILINE)[0]
+        defined = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+        self.assertEqual(set(re.findall(r"`([a-z-]+)`", row)), defined.keys() - {"test", "fuzz"})
+
+    def test_build_context_is_an_allowlist(self):
+        first, *rules = re.findall(r"^[^#\n].*", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
+        self.assertEqual(first, "*")
+        self.assertEqual([each for each in rules if each.startswith("!") and not (ROOT / each[1:]).exists()], [])
+
+
+class ChartCase(DeployCase):
+    def helm(self, *command, **values):
+        """Run helm on the chart with the required values, and return the completed process."""
+        file = self.folder / "values.yaml"
+        file.write_text(json.dumps({"image": {"repository": "relay"}, "secrets": self.secrets, **values}))
+        helm = conda_prefix(HELM) / "bin" / "helm"
+        arguments = [helm, *command, CHART, f"--namespace={NAMESPACE}", f"--values={file}"]
+        return subprocess.run(arguments, capture_output=True, text=True, timeout=120)
+
+    def render(self, **values):
+        """Return the chart's objects by kind and name."""
+        done = self.helm("template", "relay", **values)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(done.stdout) if each}
+
+    def pods(self, objects):
+        """Return each pod's DNS name, with its container and environment, as Kubernetes would derive them."""
+        spec = objects["StatefulSet", "relay"]["spec"]
+        (container,) = spec["template"]["spec"]["containers"]
+        secret = objects["Secret", container["envFrom"][0]["secretRef"]["name"]]["data"]
+        pods = {}
+        for ordinal in range(spec["ordinals"]["start"], spec["ordinals"]["start"] + spec["replicas"]):
+            fields = {"metadata.labels['apps.kubernetes.io/pod-index']": str(ordinal)}
+            environment = {name: b64decode(value).decode() for name, value in secret.items()}
+            for each in container["env"] or ():
+                environment[each["name"]] = fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+            pods[f"relay-{ordinal}.{spec['serviceName']}.{NAMESPACE}.svc"] = container, environment
+        return pods
+
+
+def config_text(objects):
+    return objects["ConfigMap", "relay"]["data"]["relay.yaml"]
+
+
+class ChartTests(ChartCase):
+    def test_lint(self):
+        done = self.helm("lint", "--strict")
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+
+    def test_default_image_tag_is_the_version(self):
+        version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+        self.assertEqual(yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"], version)
+
+    def test_nodes_find_each_other_before_they_are_ready(self):
+        objects = self.render(replicas=5)
+        spec = objects["StatefulSet", "relay"]["spec"]
+        headless = objects["Service", spec["serviceName"]]["spec"]
+        self.assertEqual((headless["clusterIP"], headless["publishNotReadyAddresses"]), ("None", True))
+        self.assertEqual(spec["podManagementPolicy"], "Parallel")
+        self.assertEqual(objects["PodDisruptionBudget", "relay"]["spec"]["maxUnavailable"], 1)
+        for host, (container, environment) in self.pods(objects).items():
+            config = self.checked(config_text(objects), environment)
+            addresses = {peer.node: peer.address for peer in config.cluster.peers}
+            self.assertEqual((len(addresses), addresses[config.cluster.node]), (5, f"tcp:{host}:7400"))
+            self.assertEqual({each["containerPort"] for each in container["ports"]}, ports_of(config) | {7400})
+            self.assertGreater(spec["minReadySeconds"], config.cluster.unready_after_s)
+
+    def test_single_node_with_values_from_the_manual(self):
+        sample = re.search(r"```yaml\n(.*?)```", (DOCS / "deployment" / "kubernetes.md").read_text(), re.DOTALL)[1]
+        values = yaml.safe_load(sample) | {"replicas": 1}
+        values["config"]["limits"] = {"frame_bytes_max": 1_048_576}  # Helm is prone to write this as 1.048576e+06.
+        objects = self.render(**values)
+        ((_, environment),) = self.pods(objects).values()
+        config = self.checked(config_text(objects), environment)
+        self.assertEqual((config.cluster, config.limits.frame_bytes_max), (None, 1_048_576))
+        self.assertEqual(config.listeners[0].websocket.origins, ("https://app.example.org",))
+        self.assertNotIn(("PodDisruptionBudget", "relay"), objects)
+
+    def test_existing_secret(self):
+        objects = self.render(secrets={}, existingSecret="mine")
+        (container,) = objects["StatefulSet", "relay"]["spec"]["template"]["spec"]["containers"]
+        self.assertEqual(container["envFrom"], [{"secretRef": {"name": "mine"}}])
+        self.assertNotIn(("Secret", "relay"), objects)
+
+    def test_invalid_values(self):
+        for values, message in (
+            ({"image": {}}, "set image.repository"),
+            ({"secrets": {}}, "set either existingSecret or secrets"),
+            ({"existingSecret": "both"}, "set either existingSecret or secrets"),
+            ({"replicas": 2}, "replicas"),
+            ({"config": {"listeners": []}}, "config.listeners is set by the chart"),
+        ):
+            done = self.helm("template", "relay", **values)
+            self.assertNotEqual(done.returncode, 0, values)
+            self.assertIn(message, done.stderr)
+
+
+class ApiServerTests(ChartCase):
+    def started(self, server):
+        self.addCleanup(server.close)
+        server.start()
+        return server
+
+    def create(self, manifest):
+        """Submit an object as a dry run, with unknown fields as errors. Return why it was rejected, or ""."""
+        version = manifest["apiVersion"]
+        group = "apis" if "/" in version else "api"
+        path = f"/{group}/{version}/namespaces/{NAMESPACE}/{manifest['kind'].lower()}s"
+        try:
+            self.api.ask("POST", f"{path}?dryRun=All&fieldValidation=Strict", manifest)
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.read().decode()
+        return ""
+
+    def test_objects_are_accepted(self):
+        """The API server accepts all objects, and admits a pod under the restricted Pod Security Standard."""
+        self.api = self.started(KubernetesApiServer(self.started(EtcdServer())))
+        metadata = {"name": NAMESPACE, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
+        self.api.ask("POST", "/api/v1/namespaces", {"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
+        for replicas in (1, 3):
+            objects = self.render(replicas=replicas)
+            for key, manifest in objects.items():
+                self.assertEqual(self.create(manifest), "", key)
+        spec = objects["StatefulSet", "relay"]["spec"]["template"]["spec"]
+        spec["volumes"].append({"name": "data", "persistentVolumeClaim": {"claimName": "data-relay-1"}})
+        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "relay-1"}, "spec": spec}
+        self.assertEqual(self.create(pod), "")
+        self.assertIn("unknown field", self.create(pod | {"spec": spec | {"misspelled": True}}))
+        self.assertIn("PodSecurity", self.create(pod | {"spec": spec | {"securityContext": {}}}))
+
+
+class RenderedClusterTests(ChartCase):
+    def node(self, text, container, environment, cluster_port):
+        """Prepare a node that runs as its container would, but on free loopback ports and in its own directory."""
+        node = NodeProcess()
+        self.addCleanup(node.close)
+        node.admin = free_port()
+        for inside, port in ((8080, node.web), (8000, node.stream), (9080, node.admin), (7400, cluster_port)):
+            text = re.sub(rf"tcp:{inside}$", f"tcp:{port}:interface=127.0.0.1", text, flags=re.MULTILINE)
+        node.config = yaml.safe_load(text.replace("/var/lib/relay", str(node.folder)))
+        node.environment = environment
+        node.inside = lambda _: [RELAY, *(each.replace(CONFIG_PATH, str(node.file)) for each in container["args"])]
+        return node
+
+    def test_three_nodes_form_a_cluster(self):
+        """The nodes pass their probes, and serve the back end, the operator and Prometheus."""
+        objects = self.render(config={"timing": {"unready_s": 0, "drain_s": 0, "handover_s": 0.1}})
+        pods, text = self.pods(objects), config_text(objects)
+        ports = {host: free_port() for host in pods}
+        for host, port in ports.items():
+            text = text.replace(f"{host}:7400", f"127.0.0.1:{port}")
+        nodes = [self.node(text, *pods[host], ports[host]) for host in pods]
+        with ThreadPoolExecutor(len(nodes)) as pool:
+            list(pool.map(NodeProcess.start, nodes))
+
+        first, second, third = nodes
+        done = run_relay("cluster", "status", "--wait", "60", "--url", first.tcp, "--token", self.operator)
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        for node, (container, _) in zip(nodes, pods.values(), strict=True):
+            for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
+                request = container[probe]["httpGet"]
+                self.assertEqual(status_of(getattr(node, request["port"]), request["path"]), 200, probe)
+
+        backend, operator = ({"Authorization": f"Bearer {key}"} for key in (self.backend, self.operator))
+        self.assertEqual(status_of(second.web, "/api/v1/publish/room.1", backend, b"replicated"), 200)
+        done = run_relay("subscribe", "room.1", "--last=1", "--count=1", "--url", third.tcp, "--token", self.operator)
+        self.assertIn("replicated", done.stdout, done.stderr)
+        done = run_relay("cluster", "backup", str(self.folder), "--url", third.tcp, "--token", self.operator)
+        self.assertEqual(done.returncode, 0, done.stderr)
+
+        remote = {"Host": "relay-1.relay-nodes:9080"}  # A request that does not name localhost is not local.
+        statuses = [status_of(first.admin, "/metrics", remote | each) for each in ({}, backend, operator)]
+        self.assertEqual(statuses, [403, 403, 200])
