@@ -23,7 +23,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.config import ChannelRule
 from relay.config.history import ChannelHistory
-from relay.core.channels.continuity import Continuity
+from relay.core.channels.continuity import Continuity, position_of
 from relay.core.channels.event_filters import choose, receivers
 from relay.core.channels.last_values import LastValueCache
 from relay.core.channels.recent_channels import RecentChannels
@@ -430,7 +430,8 @@ class HistoryManager:
         """Disconnect local subscribers after this node has missed publications from a shared history.
 
         This happens when the node lags or loses its connection to the store. The clients then reconnect and recover the
-        missing events. ``has(realm, channel)`` returns whether a channel is affected.
+        missing events. A persistent session would lose its waiting messages that way, so it is sent the missing events
+        from the history instead. ``has(realm, channel)`` returns whether a channel is affected.
         """
         for name, realm in self._hub.realms.items():
             for channel in realm.channels.values():
@@ -445,8 +446,11 @@ class HistoryManager:
         for name, channel in skipped:
             realm = self._hub.realms.get(name)
             found = None if realm is None else realm.channels.get(channel)
-            for session in [] if found is None else list(found.members):
-                session.close(kinds.UNAVAILABLE, "this node fell behind the cluster; reconnect to catch up")
+            for session, subscription in [] if found is None else list(found.members.items()):
+                if session.stored is None:
+                    session.close(kinds.UNAVAILABLE, "this node fell behind the cluster; reconnect to catch up")
+                elif subscription.recovery is None and (position := position_of(subscription)) is not None:
+                    self.continuity.gap(session, subscription, position)
 
 
 def _nothing(batch: Sequence[HistoryAppend]) -> None:

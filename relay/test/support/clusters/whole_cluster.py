@@ -64,6 +64,7 @@ class WholeCluster:
         core, member = self.cores[node], self.slots.nodes[node]
         core.durable = member.history
         core.set_clock(self.slots.now_ms() / 1000 - core.hub.wall())  # or the slots would trim publications as old
+        core.hub.clock_watch.look()  # or it would later shift the start times of new sessions too
         member.on_told.append(core.histories.told)
         member.slots.on_skipped.append(core.histories.skipped)
 

@@ -82,6 +82,23 @@ class GapFillTests(Case):
         session.stored.restored(StoredSession(1, "mqtt", "", "", "", 1, parts, []), 60, 1)
         self.assertEqual([each[:2] for _, each in session.stored.positions], [("new", 1)])
 
+    def test_session_survives_the_rebuild_of_its_nodes_replica(self):
+        """The copy that replaces the replica produces no events, and the session has messages waiting."""
+        self.listen("disk/a")
+        self.ann.lose()
+        self.send(b"1")
+        self.all.run(0.1)
+        view = self.all.slots.nodes[1].slots.of("default", "disk.a").view
+        view.reject("is damaged")
+        self.all.until(lambda: not self.all.slots.nodes[1].slots.of("default", "disk.a").group.leading)
+        self.send(b"2")
+        self.all.until(lambda: not view.damage)
+        self.all.run(0.5)
+        self.reconnect(1)
+        self.send(b"3")
+        self.receive(self.said(self.ann))
+        self.assertEqual(self.delivered, [b"1", b"2", b"3"])
+
     def test_continuous_traffic_during_a_partition(self):
         """The isolated node sends nothing that the adopting node will send again."""
         self.listen("disk/a")
