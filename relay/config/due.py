@@ -69,9 +69,13 @@ class DuePeer(Section, frozen=True, kw_only=True):
 
 
 class DueLocator(Section, frozen=True, kw_only=True):
-    """The Redis server in which due records each user's gate and nodes."""
+    """The Redis server or cluster in which due records each user's gate and nodes."""
 
     address: Annotated[Text, Meta(description="`HOST:PORT`")] = "127.0.0.1:6379"
+    seeds: Annotated[
+        tuple[Text, ...],
+        Meta(description="`HOST:PORT` of more servers of a Redis Cluster, which relay tries when `address` is down"),
+    ] = ()
     username: Annotated[str, Meta(description="user name (Redis ACL); empty: the default user")] = ""
     password: Annotated[Secret, Meta(description="password; empty: none")] = ""
     database: Annotated[int, Meta(ge=0, le=65_535, description="number of the database")] = 0

@@ -1,4 +1,4 @@
-"""Settings for a Redis server that nodes share: the ``redis`` section."""
+"""Settings for a Redis server or cluster that nodes share: the ``redis`` section."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class RedisUsers(Section, frozen=True, kw_only=True):
 
 
 class Redis(Section, frozen=True, kw_only=True):
-    """A Redis server, version 6.2 or newer. See `docs/integrations/redis.md`.
+    """A Redis or Valkey server, or a cluster of them. See `docs/integrations/redis.md`.
 
     Nodes without a `cluster` section exchange messages through it. Cluster nodes can still read `users` from it.
     """
@@ -47,14 +47,23 @@ class Redis(Section, frozen=True, kw_only=True):
         Text,
         Meta(
             description="the server's address as a Twisted client endpoint string: `tcp:10.0.0.5:6379`, "
-            "`tls:redis.example:6380`, `unix:/run/redis/redis.sock`. With `sentinels`, only its type and "
-            "options are used"
+            "`tls:redis.example:6380`, `unix:/run/redis/redis.sock`. It may be any server of a Redis Cluster. With "
+            "`sentinels`, only its type and options are used"
         ),
     ] = "tcp:127.0.0.1:6379"
+    seeds: Annotated[
+        tuple[Text, ...],
+        Meta(description="`HOST:PORT` of more servers of a Redis Cluster, which relay tries when `address` is down"),
+    ] = ()
     sentinels: Annotated[
         tuple[Text, ...], Meta(description="`HOST:PORT` of each Sentinel, used to locate the primary")
     ] = ()
     service: Annotated[Name, Meta(description="the name under which the Sentinels know the primary")] = "mymaster"
+    sentinel_username: Annotated[str, Meta(description="user name for the Sentinels; empty: the default user")] = ""
+    sentinel_password: Annotated[Secret, Meta(description="password for the Sentinels; empty: none")] = ""
+    sentinel_tls: Annotated[
+        bool, Meta(description="connect to the Sentinels with TLS, using the options of `address` if it has TLS")
+    ] = False
     username: Annotated[str, Meta(description="user name (Redis ACL); empty: the default user")] = ""
     password: Annotated[Secret, Meta(description="password; empty: none")] = ""
     database: Annotated[int, Meta(ge=0, le=65_535, description="number of the database")] = 0

@@ -60,7 +60,9 @@ class Bus:
 
     def _connect(self, up: Any, message: Any) -> None:
         site, broker = self._params, self._params.broker
-        login = RedisCredentials(username=broker.username, password=str(broker.password), timeout_s=broker.timeout_s)
+        login = RedisCredentials(
+            username=broker.username, password=str(broker.password), timeout_s=broker.timeout_s, primary=True
+        )
         connection = RedisConnection(endpoint_of(site), login, self._once, site.reactor, up, lambda: None, message)
         self._connections.append(connection)
         connection.start()

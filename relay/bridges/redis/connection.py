@@ -2,7 +2,7 @@
 
 ::
 
-    connecting ──▶ AUTH, SELECT ──▶ ``up(protocol)`` ──lost──▶ ``down()`` ──▶ connecting, with backoff up to 0.5 s
+    connecting ──▶ AUTH, SELECT, INFO ──▶ ``up(protocol)`` ──lost──▶ ``down()`` ──▶ connecting, with backoff
 
 A rejected login is logged and retried, because the credentials may be corrected on the server. txredisapi gives up
 permanently in that case, so this module sends AUTH itself.
@@ -14,44 +14,67 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import attrs
+from twisted.internet import defer
 from twisted.internet.defer import Deferred, FirstError, fail, gatherResults
+from twisted.internet.error import ConnectionClosed
 from twisted.internet.interfaces import IReactorTime, IStreamClientEndpoint
+from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from txredisapi import ConnectionError as NotConnected
-from txredisapi import RedisFactory, RedisProtocol, SubscriberFactory, SubscriberProtocol
+from txredisapi import RedisError, RedisFactory, RedisProtocol, ResponseError, SubscriberFactory, SubscriberProtocol
 from zope.interface import implementer
 
 log = Logger(namespace="relay.bridges.redis_connection")
 
 RETRY_S_MIN: Final = 0.05
 RETRY_S_MAX: Final = 0.5
+CHECK_INTERVAL_S: Final = 1.0
+REASONS_MAX: Final = 4
+"""The number of different reasons that are logged for one outage."""
+REPLICA: Final = "the server is a replica; use the address of the primary"
+
+Word = str | bytes | int
+"""One argument of a command."""
+
+
+class NotSent(NotConnected):  # type: ignore[misc]  # txredisapi has no types
+    """A command was not sent to Redis, so it certainly had no effect."""
 
 
 @attrs.frozen(kw_only=True)
 class RedisCredentials:
-    """The login settings and reply timeout for a Redis connection."""
+    """The login settings and reply timeout for a Redis connection.
+
+    Attributes:
+        inspect: Whether to find out with INFO if the server belongs to a Redis Cluster.
+        primary: Whether the server must be a primary. This is checked on connecting, and then periodically unless the
+            connection is a subscriber. It does not apply in a Redis Cluster, whose slot map names the primaries.
+    """
 
     username: str = ""
     password: str = ""
     database: int = 0
     timeout_s: float = 5.0
-    primary: bool = False  # require the server to report the primary role
+    inspect: bool = False
+    primary: bool = False
 
 
 class OutageLog:
     """Logs outages of the Redis server at ``where``.
 
-    Several connections share one log. It reports when the first of them fails, and again when all have recovered.
+    Several connections share one log. It reports each reason for a failure once, and when all have recovered.
     """
 
     def __init__(self, where: str) -> None:
         self.where = where
         self._failed: set[RedisConnection] = set()
+        self._reasons: set[str] = set()
 
     def failed(self, connection: RedisConnection, why: str) -> None:
         """Record that a connection was lost or could not be established."""
-        if not self._failed:
+        if why not in self._reasons and len(self._reasons) < REASONS_MAX:
+            self._reasons.add(why)
             log.warn("redis {where}: {why}; trying again", where=self.where, why=why)
         self._failed.add(connection)
 
@@ -60,6 +83,7 @@ class OutageLog:
         if connection in self._failed:
             self._failed.discard(connection)
             if not self._failed:
+                self._reasons.clear()
                 log.info("redis {where}: connected again", where=self.where)
 
 
@@ -71,6 +95,11 @@ class RedisConnection:
         down: Called when the connection is lost.
         message: If given, this is a subscriber-only connection that calls ``message(channel, content)``.
         answers: Whether to drop the connection if a reply takes longer than ``login.timeout_s``.
+
+    Attributes:
+        error: Why the connection is not working. It is "" while connected, and during the first attempt.
+        info: The server's reply to INFO at login. It is empty if INFO was not sent or is not permitted.
+        unsubscribed: Called with the name of a sharded channel when the server ends the subscription to it.
     """
 
     def __init__(
@@ -86,6 +115,9 @@ class RedisConnection:
     ) -> None:
         self.message = message
         self.protocol: Any = None
+        self.error = ""
+        self.info: dict[str, str] = {}
+        self.unsubscribed: Callable[[bytes], object] = lambda channel: self.drop("a channel moved to another shard")
         self._stopped = False
         self._up = up
         self._down = down
@@ -98,6 +130,14 @@ class RedisConnection:
         # Return replies as raw bytes, without guessing their type.
         self._factory.charset, self._factory.convertNumbers = None, False
         self._factory.replyTimeout = login.timeout_s if answers else None
+        self._role_checks = LoopingCall(self._check_role)
+        self._role_checks.clock = clock
+        self._checking = False
+
+    @property
+    def cluster(self) -> bool:
+        """Whether the server belongs to a Redis Cluster."""
+        return self.info.get("cluster_enabled") == "1"
 
     def start(self) -> None:
         """Connect, and reconnect after every failure."""
@@ -106,15 +146,25 @@ class RedisConnection:
     def stop(self) -> Deferred[None]:
         """Disconnect and stop reconnecting. The Deferred fires when the connection is closed."""
         self._stopped = True
+        self._stop_checking()
         stopped: Deferred[None] = self._factory.disconnect()
         return stopped
 
-    def ask(self, *words: str | bytes | int) -> Deferred[Any]:
+    def ask(self, *words: Word) -> Deferred[Any]:
         """Send a command. Failures, including timeouts, are reported as txredisapi's ``RedisError``."""
         if self.protocol is None:
-            return fail(NotConnected("not connected"))
-        answer: Deferred[Any] = self.protocol.execute_command(*words)
+            return fail(NotSent(f"not connected: {self.error}" if self.error else "not connected"))
+        try:
+            answer: Deferred[Any] = self.protocol.execute_command(*words)
+        except RedisError as error:  # the connection is closing, or an argument cannot be encoded
+            return fail(NotSent(str(error)))
         return answer
+
+    def drop(self, why: str) -> None:
+        """Log a failure and reconnect, unless the connection is already down."""
+        if self.protocol is not None:
+            self.failed(why)
+            self.abort()
 
     def abort(self) -> None:
         """Drop an unresponsive connection, so that it reconnects."""
@@ -131,44 +181,103 @@ class RedisConnection:
             steps.append(protocol.auth(login.password, login.username or None))
         if login.database and self.message is None:
             steps.append(protocol.select(login.database))
-        if login.primary:
-            steps.append(protocol.role().addCallback(_check_role))
+        if login.inspect or login.primary:
+            steps.append(protocol.execute_command("INFO").addErrback(_no_info).addCallback(self._inspect))
         gatherResults(steps, consumeErrors=True).addTimeout(login.timeout_s, self._clock).addCallbacks(
             lambda _: self._ready(protocol), lambda failure: self._refused(protocol, failure)
         ).addErrback(lambda failure: log.failure("redis {where}", failure=failure, where=self._outages.where))
 
+    def _inspect(self, reply: bytes) -> None:
+        self.info = _fields(reply)
+        if self.info.get("loading") == "1":
+            raise NotConnected("the server is loading its data")
+        if self.cluster and self.info.get("redis_version", "").startswith(("5.", "6.")):
+            raise NotConnected("a Redis Cluster needs Redis 7.0 or later, or Valkey; upgrade its servers")
+        if self._login.primary and not self.cluster and self.info.get("role") == "slave":
+            raise NotConnected(REPLICA)
+
     def _ready(self, protocol: Any) -> None:
         protocol.begin()
         self.protocol = protocol
+        self.error = ""
         self._outages.works(self)
+        if self._login.primary and self.info and not self.cluster and self.message is None and not self._stopped:
+            self._role_checks.start(CHECK_INTERVAL_S, now=False)
         self._up(protocol)
+
+    def _check_role(self) -> None:
+        """Reconnect if the server has become a replica. Redis keeps its clients connected when that happens."""
+
+        def answered(reply: bytes | Failure) -> None:
+            self._checking = False
+            if isinstance(reply, Failure):
+                reply.trap(RedisError)  # a broken connection is reported by ``lost``
+            elif _fields(reply).get("role") == "slave":
+                self.drop(REPLICA)
+
+        if not self._checking:
+            self._checking = True
+            self.ask("INFO", "replication").addBoth(answered)
+
+    def _stop_checking(self) -> None:
+        if self._role_checks.running:
+            self._role_checks.stop()
 
     def _refused(self, protocol: Any, failure: Failure) -> None:
         if failure.check(FirstError):
             first: Any = failure.value
             failure = first.subFailure
-        self.failed(failure.getErrorMessage())
+        self.failed(describe(failure, self._login))
         protocol.transport.abortConnection()
 
     def lost(self, protocol: Any) -> None:
         """Handle a lost connection."""
         if self.protocol is protocol:
             self.protocol = None
-            if not self._stopped:
+            self._stop_checking()
+            if not self.error:
                 self.failed("connection lost")
             self._down()
 
     def failed(self, why: str) -> None:
-        """Log a failure, unless the outage has already been logged."""
-        self._outages.failed(self, why)
+        """Record and log a failure, unless the connection is being stopped."""
+        if not self._stopped:
+            self.error = why
+            self._outages.failed(self, why)
 
 
-def _check_role(role: list[Any]) -> None:
-    if role[0] != b"master":
-        raise NotConnected("the server is a replica, not the primary")
+def describe(failure: Failure, login: RedisCredentials) -> str:
+    """Describe a failed login. The text is shown publicly, and an error from the server may quote the password."""
+    if failure.check(defer.TimeoutError):
+        return f"no answer for {login.timeout_s:g} s"
+    text = failure.getErrorMessage().partition(", with args beginning with")[0].rstrip(". ")
+    return f"{text}; set the database to 0" if "SELECT is not allowed" in text else text
 
 
-class _ReportingMixin:
+def _no_info(failure: Failure) -> bytes | Failure:
+    """Treat a server that forbids INFO, or does not have it, as a single primary."""
+    text = failure.getErrorMessage()
+    return b"" if failure.check(ResponseError) and (text.startswith("NOPERM") or "unknown command" in text) else failure
+
+
+def _fields(info: bytes) -> dict[str, str]:
+    return dict(line.partition(":")[::2] for line in info.decode(errors="replace").splitlines())
+
+
+class ExplainingMixin:
+    """A mixin for txredisapi protocols that fails pending commands with the cause, such as a rejected certificate."""
+
+    replyQueue: Any  # noqa: N815 - txredisapi's name
+
+    def connectionLost(self, why: Failure) -> None:
+        """Fail the pending commands before txredisapi does so without naming the cause."""
+        self.connected = 0
+        while self.replyQueue.waiting and not why.check(ConnectionClosed):
+            self.replyQueue.put(NotConnected(why.getErrorMessage()))
+        super().connectionLost(why)  # type: ignore[misc]  # txredisapi's
+
+
+class _ReportingMixin(ExplainingMixin):
     """A mixin for txredisapi protocols that reports connection events to their ``RedisConnection``."""
 
     factory: Any
@@ -183,7 +292,7 @@ class _ReportingMixin:
 
     def connectionLost(self, why: Failure) -> None:
         """Report the lost connection."""
-        super().connectionLost(why)  # type: ignore[misc]  # as above
+        super().connectionLost(why)
         self.factory.keeper.lost(self)
 
 
@@ -194,6 +303,16 @@ class _Commands(_ReportingMixin, RedisProtocol):  # type: ignore[misc]  # txredi
 class _Subscriber(_ReportingMixin, SubscriberProtocol):  # type: ignore[misc]  # as above
     def messageReceived(self, pattern: object, channel: bytes, message: bytes) -> None:  # noqa: N802 - txredisapi's
         self.factory.keeper.message(channel, message)
+
+    def replyReceived(self, reply: Any) -> None:  # noqa: N802 - txredisapi's
+        """Add sharded pub/sub, which txredisapi does not know. relay never sends SUNSUBSCRIBE itself."""
+        kind = reply[0] if type(reply) is list and reply else None
+        if kind == b"smessage":
+            self.factory.keeper.message(reply[1], reply[2])
+        elif kind == b"sunsubscribe":
+            self.factory.keeper.unsubscribed(reply[1])
+        else:
+            super().replyReceived(reply)
 
 
 class _CommandFactory(RedisFactory):  # type: ignore[misc]  # as above
@@ -219,5 +338,5 @@ class _LoggingEndpoint:
         return connecting.addErrback(self._failed)
 
     def _failed(self, failure: Failure) -> Failure:
-        self._keeper.failed(failure.getErrorMessage())
+        self._keeper.failed(failure.getErrorMessage().rstrip("."))
         return failure

@@ -7,24 +7,30 @@
     each node ◀── publications in offset order ──────┘
 
 An acknowledged publication is only known to be in the primary's memory, so it may be lost if Redis restarts or a
-replica is promoted. To reveal this, the Redis server's run ID is part of every epoch (the ID of a channel's log). A
-client that resumes after the run ID has changed receives ``recovered: false``.
+replica is promoted. To reveal this, every epoch (the ID of a channel's log) ends in a value that changes when the
+channel gets another primary. A client that resumes after such a change receives ``recovered: false``.
+
+In a Redis Cluster, a batch is split by partition, and each part goes to the shard that holds the partition.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
 from struct import Struct
 from typing import Any, Final
 from zlib import crc32
 
 import msgspec
+from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 from txredisapi import RedisError, ResponseError
 from zope.interface import implementer
 
-from relay.bridges.redis.connection import RedisConnection
+from relay.bridges.redis.client import RedisClient
+from relay.bridges.redis.connection import NotSent, Word, log
 from relay.bridges.redis.scripts import APPEND, PURGE, READ
 from relay.errors import Conflict, Full, RelayError, Unavailable
 from relay.interfaces import ISharedHistory
@@ -35,10 +41,30 @@ RUN_LETTERS: Final = 8
 READ_BYTES_MAX: Final = 8_388_608
 """Approximate size limit for a page when the query sets none."""
 FORGOTTEN_BITS: Final = 24
-NOT_CONNECTED: Final = "not connected to the Redis that stores the history"
+PARTITIONS: Final = 4096
+"""The number of partitions in a Redis Cluster. It determines the keys of stored channels, so it must not change.
+
+A node subscribes to each partition separately, and a partition is unavailable while its slot migrates. This number
+keeps both costs low.
+"""
+REJECTION_MS: Final = 10_000
+"""How long a rejected write is reported as a problem."""
 _BROADCAST: Final = Struct(">dddHHH")
 _LENGTH: Final = Struct(">I")
 _pack: Final = msgspec.msgpack.Encoder().encode
+
+
+class _PendingBatch:
+    """A batch that is being stored, and the number of its script calls that have not finished."""
+
+    __slots__ = ("batch", "calls", "done")
+
+    def __init__(
+        self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None], calls: int
+    ) -> None:
+        self.batch = batch
+        self.done = done
+        self.calls = calls
 
 
 @implementer(ISharedHistory)
@@ -48,88 +74,105 @@ class RedisHistory:
     Args:
         names: The prefix of all keys.
         idle_ms: How long an empty channel is kept before it is deleted.
+
+    Attributes:
+        broadcast_channel: The pub/sub channel on which a single Redis sends all publications.
     """
 
     def __init__(
         self,
-        connection: RedisConnection,
+        client: RedisClient,
         names: str,
         idle_ms: int,
         now_ms: Callable[[], int],
         random_bytes: Callable[[int], bytes],
     ) -> None:
-        self.run = ""
-        """The start of the server's run ID, or "" while disconnected."""
         self.broadcast_channel = f"{names}:history"
-        self._connection = connection
-        self._names = f"{names}:h:"
-        self._forgotten = f"{names}:forgotten"
+        self._client = client
+        self._names = names
         self._idle_ms = idle_ms
         self._now_ms = now_ms
         self._random_bytes = random_bytes
+        self._pending: deque[_PendingBatch] = deque()
+        self._rejection = ""
+        self._rejected_at_ms = 0
 
-    # --- the connection ---------------------------------------------------------------------------------------------
+    @property
+    def rejection(self) -> str:
+        """The error with which Redis has recently rejected a write, or "" if there is none."""
+        return self._rejection if self._now_ms() - self._rejected_at_ms < REJECTION_MS else ""
 
-    def up(self, protocol: Any) -> None:
-        """Fetch the server's run ID after connecting."""
+    def partition(self, realm: str, channel: str) -> int:
+        """Return the partition of a channel. A single Redis has only partition 0."""
+        return 0 if self._client.cluster is None else _checksum(realm, channel) % PARTITIONS
 
-        def found(info: bytes) -> None:
-            lines = dict(line.partition(b":")[::2] for line in info.splitlines())
-            self.run = lines[b"run_id"][:RUN_LETTERS].decode()
+    def partition_channels(self) -> list[bytes]:
+        """Return the sharded pub/sub channel on which a Redis Cluster sends the publications of each partition."""
+        return [f"{self._names}:{{{each}}}:history".encode() for each in range(PARTITIONS)]
 
-        def failed(failure: Failure) -> None:
-            self._connection.failed(failure.getErrorMessage())
-            self._connection.abort()
+    def _prefix(self, partition: int) -> str:
+        return self._names if self._client.cluster is None else f"{self._names}:{{{partition}}}"
 
-        self._connection.ask("INFO", "server").addCallback(found).addErrback(failed)
+    def _run_id(self) -> str:
+        """Return the start of a single server's run ID, or "" in a cluster."""
+        return "" if self._client.cluster is not None else self._client.entry.info.get("run_id", "0")[:RUN_LETTERS]
 
-    def down(self) -> None:
-        """Clear the run ID after a disconnect, so that operations fail immediately."""
-        self.run = ""
+    def _evaluate(self, script: str, prefix: str, *arguments: Word) -> Deferred[Any]:
+        key = f"{prefix}:lineage"
+        return self._client.ask(key, "EVAL", script, 2, key, f"{prefix}:forgotten", *arguments)
 
     # --- IHistory ---------------------------------------------------------------------------------------------------
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
-        """Store and publish a batch with one script call."""
-        if not self.run:
-            for each in batch:
-                each.error = Unavailable(NOT_CONNECTED)
-            done(batch)
-            return
+        """Store and publish a batch with one script call for each partition."""
+        parts: dict[int, list[HistoryAppend]] = {}
+        for each in batch:
+            parts.setdefault(self.partition(each.realm, each.channel), []).append(each)
+        pending = _PendingBatch(batch, done, len(parts) + 1)
+        self._pending.append(pending)
         fresh = self._random_bytes(EPOCH_BYTES).hex()
-        packed = _pack([
-            (
-                each.realm, each.channel, each.at_ms, each.expires_ms, each.retention.messages_max,
-                each.retention.bytes_max, each.retention.age_ms_max, each.retained, each.key, each.key_until_ms,
-                str(each.digest), _slot(each.realm, each.channel),
-            )
-            for each in batch
-        ])  # fmt: skip
+        for partition, part in parts.items():
+            packed = _pack([
+                (
+                    each.realm, each.channel, each.at_ms, each.expires_ms, each.retention.messages_max,
+                    each.retention.bytes_max, each.retention.age_ms_max, each.retained, each.key, each.key_until_ms,
+                    str(each.digest), _slot(each.realm, each.channel),
+                )
+                for each in part
+            ])  # fmt: skip
+            prefix = self._prefix(partition)
+            self._evaluate(
+                APPEND, prefix, packed, f"{prefix}:h:", self._run_id(), self._idle_ms, f"{prefix}:history", fresh,
+                *[each.frame for each in part],
+            ).addBoth(partial(self._appended, pending, part))  # fmt: skip
+        self._finish(pending)
 
-        def stored(answers: Sequence[Any]) -> None:
-            for each, (offset, epoch, how) in zip(batch, answers, strict=True):
+    def _appended(self, pending: _PendingBatch, part: list[HistoryAppend], result: Any) -> None:
+        try:
+            if isinstance(result, Failure):
+                if result.check(ResponseError):
+                    self._rejection = result.getErrorMessage().partition(" script: ")[0].rstrip(".")
+                    self._rejected_at_ms = self._now_ms()
+                error = _error_of(result)
+                for each in part:
+                    each.error = error
+                return
+            for each, (offset, epoch, how) in zip(part, result, strict=True):
                 each.offset, each.epoch, each.repeated = offset, epoch.decode(), how == 1
                 if how == 2:
                     each.error = Conflict("another message was stored under that idempotency key")
-            done(batch)
+        finally:
+            self._finish(pending)
 
-        def failed(failure: Failure) -> None:
-            error = _error_of(failure)
-            for each in batch:
-                each.error = error
-            done(batch)
-
-        self._connection.ask(
-            "EVAL", APPEND, 0, packed, self._names, self.run, self._idle_ms, self.broadcast_channel, self._forgotten,
-            fresh,
-            *[each.frame for each in batch],
-        ).addCallbacks(stored, failed)
+    def _finish(self, pending: _PendingBatch) -> None:
+        """Count a finished call. Shards reply in any order, but batches must complete in submission order."""
+        pending.calls -= 1
+        while self._pending and not self._pending[0].calls:
+            oldest = self._pending.popleft()
+            oldest.done(oldest.batch)
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of history with one script call."""
-        if not self.run:
-            done(HistoryResult("", 1, 0, error=Unavailable(NOT_CONNECTED)))
-            return
         now_ms = self._now_ms()
         # Redis also expires channels without counting them, but never within one such period.
         period = now_ms // (self._idle_ms + 1) << FORGOTTEN_BITS
@@ -144,17 +187,18 @@ class RedisHistory:
         def failed(failure: Failure) -> None:
             done(HistoryResult("", 1, 0, error=_error_of(failure)))
 
-        self._connection.ask(
-            "EVAL", READ, 0, f"{self._names}{wanted.realm}\0{wanted.channel}", now_ms, self._idle_ms, self.run,
+        prefix = self._prefix(self.partition(wanted.realm, wanted.channel))
+        self._evaluate(
+            READ, prefix, f"{prefix}:h:{wanted.realm}\0{wanted.channel}", now_ms, self._idle_ms, self._run_id(),
             f"({wanted.after}-0" if wanted.after else "-", f"({wanted.before}-0" if wanted.before else "+",
             wanted.since_ms, wanted.limit, wanted.bytes_max or READ_BYTES_MAX, int(wanted.backwards),
-            self._forgotten, _slot(wanted.realm, wanted.channel),
+            _slot(wanted.realm, wanted.channel),
         ).addCallbacks(found, failed)  # fmt: skip
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's history and its epoch. The next publication starts a new epoch."""
-        name = f"{self._names}{realm}\0{channel}"
-        self._connection.ask("EVAL", PURGE, 0, name, self._forgotten, _slot(realm, channel)).addCallbacks(
+        prefix = self._prefix(self.partition(realm, channel))
+        self._evaluate(PURGE, prefix, f"{prefix}:h:{realm}\0{channel}", _slot(realm, channel)).addCallbacks(
             lambda _: done(None), lambda failure: done(_error_of(failure))
         )
 
@@ -175,20 +219,25 @@ def told(content: bytes) -> list[tuple[str, str, str, Publication]]:
     return found
 
 
+def _checksum(realm: str, channel: str) -> int:
+    return crc32(f"{realm}\0{channel}".encode())
+
+
 def _slot(realm: str, channel: str) -> int:
-    return crc32(f"{realm}\0{channel}".encode()) & 0xFF
+    """Return the channel's field in the hash that counts deleted channels."""
+    return _checksum(realm, channel) & 0xFF
 
 
 def _error_of(failure: Failure) -> RelayError:
     """Convert a failed command into a ``RelayError``. The outcome is unknown unless Redis rejected the command."""
     text = failure.getErrorMessage()
-    if failure.check(ResponseError):
-        full = "OOM" in text
+    if failure.check(ResponseError, NotSent):
+        full = "OOM " in text and bool(failure.check(ResponseError))
         error: RelayError = Full(f"redis: {text}") if full else Unavailable(f"redis: {text}")
         error.outcome = "not_done"
         return error
     if not failure.check(RedisError):
-        failure.raiseException()
+        log.failure("unexpected error in a redis command", failure=failure)
     error = Unavailable(f"redis: {text}")
     error.outcome = "unknown"
     return error

@@ -3,12 +3,14 @@
 After a reconnect, it fetches the publications that each channel missed, and then delivers those that arrived in the
 meantime. This cannot be left to the clients: they detect a gap only when the next event arrives, which may never happen
 on a quiet channel.
+
+In a Redis Cluster, each partition has its own subscription, which is lost and restored independently of the others.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Final
 
@@ -29,9 +31,33 @@ After a reconnect, a channel without a remembered offset is caught up by time, s
 HELD_MAX: Final = 1000
 READS_MAX: Final = 32
 PAGE: Final = 500
+REWRITTEN_MAX: Final = 1000
+"""How far back to look for offsets that a new primary has assigned again."""
 AGAIN_S: Final = 0.2
 SLACK_MS: Final = 10_000
 """Allowance for clock skew between nodes."""
+
+
+class _Position:
+    """What has been delivered on one channel.
+
+    Attributes:
+        latest_ms: The latest time among the delivered publications.
+        retired: The epoch before the current one.
+    """
+
+    __slots__ = ("epoch", "latest_ms", "offset", "retired")
+
+    def __init__(self, epoch: str) -> None:
+        self.epoch = epoch
+        self.offset = 0
+        self.latest_ms = 0
+        self.retired = ""
+
+    def move(self, epoch: str, offset: int) -> None:
+        if epoch != self.epoch:
+            self.retired, self.epoch = self.epoch, epoch
+        self.offset = offset
 
 
 class ChannelCatchUp:
@@ -40,10 +66,11 @@ class ChannelCatchUp:
     ``after`` is the offset after which to read. ``held`` buffers the live publications that arrive in the meantime.
     """
 
-    __slots__ = ("after", "epoch", "held", "more", "place", "since_ms")
+    __slots__ = ("after", "epoch", "held", "more", "partition", "place", "since_ms")
 
-    def __init__(self, place: Place, epoch: str, after: int, since_ms: int) -> None:
+    def __init__(self, place: Place, partition: int, epoch: str, after: int, since_ms: int) -> None:
         self.place = place
+        self.partition = partition
         self.epoch = epoch
         self.after = after
         self.since_ms = since_ms
@@ -58,30 +85,42 @@ class RedisHistorySubscriber:
         tell: Delivers a publication to the local subscribers.
         followed: Returns the Redis-backed channels that have local subscribers. It is passed the channels seen
             so far, to match them against pattern subscriptions.
+        partition: Returns the partition of a realm's channel.
     """
 
     def __init__(
         self, history: IHistory, tell: Tell, followed: Callable[[Iterable[Place]], Iterable[Place]],
-        clock: IReactorTime, now_ms: Callable[[], int],
+        clock: IReactorTime, now_ms: Callable[[], int], partition: Callable[[str, str], int] = lambda realm, name: 0,
     ) -> None:  # fmt: skip
         self._history = history
         self._tell = tell
         self._followed = followed
         self._clock = clock
         self._now_ms = now_ms
-        self._newest: dict[Place, tuple[str, int]] = {}
+        self._partition = partition
+        self._newest: dict[Place, _Position] = {}
         self._behind: dict[Place, ChannelCatchUp] = {}
         self._waiting: deque[ChannelCatchUp] = deque()
         self._reads = 0
-        self._subscribed = False
-        self._disconnected_at_ms = now_ms()
+        self._parked: list[ChannelCatchUp] = []
+        """The catch-ups that wait for their partition's subscription."""
+        self._subscribed: set[int] = set()
+        self._started_at_ms = now_ms()
+        self._lost_at_ms: dict[int, int] = {}
 
     def heard(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
         """Handle a live publication. Redis sends them in offset order."""
         place = realm, channel
         reading = self._behind.get(place) if self._behind else None
         if reading is None:
-            self._deliver(place, epoch, publication)
+            last = self._newest.get(place)
+            if last is not None and epoch == last.retired:
+                # A replaced primary that wakes up still broadcasts the commands it had buffered. But a slot can also
+                # return to its earlier shard, so let the current primary decide.
+                self._catch_up(place, 0)
+                self._start_reads()
+            else:
+                self._deliver(place, epoch, publication)
         elif len(reading.held) < HELD_MAX:
             reading.held.append((epoch, publication))
         else:
@@ -89,55 +128,80 @@ class RedisHistorySubscriber:
 
     def _deliver(self, place: Place, epoch: str, publication: Publication) -> None:
         newest = self._newest
-        if place not in newest and len(newest) >= CHANNELS_MAX:
-            del newest[next(iter(newest))]
-        newest[place] = epoch, publication.offset
+        last = newest.get(place)
+        if last is None:
+            if len(newest) >= CHANNELS_MAX:
+                del newest[next(iter(newest))]
+            last = newest[place] = _Position(epoch)
+        elif publication.offset <= last.offset and epoch == last.epoch:
+            return  # a catch-up read it before it arrived on the subscription
+        last.move(epoch, publication.offset)
+        last.latest_ms = max(last.latest_ms, publication.at_ms)
         self._tell(*place, epoch, publication)
 
     # --- catching up after a disconnect -------------------------------------------------------------------------------
 
-    def hears(self, so: bool) -> None:
-        """Record whether the connection is subscribed. On resubscribing, fetch what each channel missed."""
-        self._subscribed = so
+    def hears(self, so: bool, partitions: Collection[int] = (0,)) -> None:
+        """Record whether ``partitions`` are subscribed. On resubscribing, fetch what their channels missed."""
+        changed = set(partitions)
         if not so:
-            self._disconnected_at_ms = self._now_ms()
+            for each in changed:
+                self._lost_at_ms.setdefault(each, self._now_ms())
+            self._subscribed -= changed
             return
+        self._subscribed |= changed
+        lost_at_ms = {each: self._lost_at_ms.pop(each, self._started_at_ms) for each in changed}
         for reading in self._behind.values():
-            reading.more = True  # its last page may predate this outage
+            if reading.partition in changed:
+                reading.more = True  # its last page may predate this outage
+        self._waiting.extend(each for each in self._parked if each.partition in changed)
+        self._parked = [each for each in self._parked if each.partition not in changed]
         for place in set(self._followed(self._newest)):
-            if place not in self._behind:
-                epoch, after = self._newest.get(place, ("", 0))
-                reading = ChannelCatchUp(place, epoch, after, 0 if epoch else self._disconnected_at_ms - SLACK_MS)
-                self._behind[place] = reading
-                self._waiting.append(reading)
+            partition = self._partition(*place)
+            if partition in changed and place not in self._behind:
+                self._catch_up(place, lost_at_ms[partition] - SLACK_MS)
         self._start_reads()
+
+    def _catch_up(self, place: Place, since_ms: int) -> None:
+        """Queue a catch-up from the channel's position, or from ``since_ms`` if the position is unknown."""
+        last = self._newest.get(place)
+        start = ("", 0, since_ms) if last is None else (last.epoch, last.offset, 0)
+        reading = self._behind[place] = ChannelCatchUp(place, self._partition(*place), *start)
+        self._waiting.append(reading)
 
     def _start_reads(self) -> None:
         while self._waiting and self._reads < READS_MAX:
-            self._reads += 1
-            self._read(self._waiting.popleft())
+            reading = self._waiting.popleft()
+            if reading.partition in self._subscribed:
+                self._reads += 1
+                self._read(reading)
+            else:
+                self._parked.append(reading)
 
     def _read(self, reading: ChannelCatchUp) -> None:
         wanted = HistoryQuery(*reading.place, after=reading.after, since_ms=reading.since_ms, limit=PAGE)
         self._history.read(wanted, partial(self._found, reading))
 
+    def _retry(self, reading: ChannelCatchUp) -> None:
+        if reading.partition in self._subscribed:
+            self._clock.callLater(AGAIN_S, self._read, reading)
+        else:
+            self._parked.append(reading)
+            self._reads -= 1
+            self._start_reads()
+
     def _found(self, reading: ChannelCatchUp, page: HistoryResult) -> None:
         if page.error is not None:
-            if self._subscribed:
-                self._clock.callLater(AGAIN_S, self._read, reading)
-            else:  # retry after the next resubscribe, if there is one
-                self._reads -= 1
-                self._waiting.append(reading)
+            self._retry(reading)
             return
-        if reading.after and page.epoch and _log(page.epoch) != _log(reading.epoch):
-            # Redis deleted the channel and has started a new log.
-            reading.after, reading.epoch = 0, page.epoch
-            self._read(reading)
+        if reading.after and page.epoch and page.epoch != reading.epoch:
+            self._change_epoch(reading, page.epoch)
             return
         for each in page.publications:
             self._deliver(reading.place, page.epoch, each)
             reading.after, reading.epoch = each.offset, page.epoch
-        if reading.more or (page.publications and reading.after < page.last):
+        doubtful = any(epoch != page.epoch and _log(epoch) == _log(page.epoch) for epoch, _ in reading.held)
+        if reading.more or doubtful or (page.publications and reading.after < page.last):
             reading.more = False
             reading.held.clear()  # the next read includes them
             self._read(reading)
@@ -149,7 +213,35 @@ class RedisHistorySubscriber:
         self._reads -= 1
         self._start_reads()
 
+    def _change_epoch(self, reading: ChannelCatchUp, epoch: str) -> None:
+        """Find the offset from which to continue in a new epoch.
+
+        A new primary may have lost the end of the log, and assigned those offsets to other publications. These can be
+        recognized because they are newer than everything delivered so far.
+        """
+        if _log(epoch) != _log(reading.epoch):  # Redis deleted the channel and has started a new log.
+            reading.after, reading.epoch = 0, epoch
+            self._read(reading)
+            return
+
+        def found(page: HistoryResult) -> None:
+            if page.error is not None:
+                self._retry(reading)
+                return
+            if page.epoch == epoch:
+                reading.after = min(reading.after, page.last, *(each.offset - 1 for each in page.publications))
+                reading.epoch, reading.since_ms = epoch, 0
+                if last is not None:
+                    last.move(epoch, reading.after)
+            self._read(reading)
+
+        last = self._newest.get(reading.place)
+        latest_ms = self._now_ms() if last is None else last.latest_ms
+        after = max(0, reading.after - REWRITTEN_MAX)
+        wanted = HistoryQuery(*reading.place, after=after, before=reading.after + 1, since_ms=latest_ms + 1, limit=1)
+        self._history.read(wanted, found)
+
 
 def _log(epoch: str) -> str:
-    """Return the part of an epoch that identifies the channel's log. This part stays the same when Redis restarts."""
+    """Return the part of an epoch that identifies the channel's log. It stays the same on a new primary."""
     return epoch.partition(".")[0]

@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 from txredisapi import RedisError
 from zope.interface import implementer
 
-from relay.bridges.redis.connection import RedisConnection
+from relay.bridges.redis.client import RedisClient
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IPresence
 
@@ -27,8 +27,8 @@ class RedisPresence:
     ``own`` is the node's local presence store, if it has one.
     """
 
-    def __init__(self, connection: RedisConnection, names: str, users_max: int, own: IPresence | None) -> None:
-        self._connection = connection
+    def __init__(self, client: RedisClient, names: str, users_max: int, own: IPresence | None) -> None:
+        self._client = client
         self._names = f"{names}:seen:"
         self._users_max = users_max
         self._own = own
@@ -42,8 +42,8 @@ class RedisPresence:
             realms.setdefault(realm, []).extend((at_ms, user))
         for realm, pairs in realms.items():
             key = self._names + realm
-            self._connection.ask("ZADD", key, "GT", *pairs).addErrback(_not_written)
-            self._connection.ask("ZREMRANGEBYRANK", key, 0, -self._users_max - 1).addErrback(_not_written)
+            self._client.ask(key, "ZADD", key, "GT", *pairs).addErrback(_not_written)
+            self._client.ask(key, "ZREMRANGEBYRANK", key, 0, -self._users_max - 1).addErrback(_not_written)
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the later of the times in Redis and in the local store."""
@@ -62,7 +62,8 @@ class RedisPresence:
             else:
                 self._own.last_seen(realm, user, done)
 
-        self._connection.ask("ZSCORE", self._names + realm, user).addCallbacks(found, failed)
+        key = self._names + realm
+        self._client.ask(key, "ZSCORE", key, user).addCallbacks(found, failed)
 
 
 def _not_written(failure: Failure) -> None:

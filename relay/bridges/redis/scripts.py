@@ -7,6 +7,14 @@ Keys::
     … NUL s                                a stream with offsets as IDs: f frame, t time stored, x expiry
     … NUL EPOCH NUL KEY                    an idempotency key: offset, digest, expiry
     PREFIX:DATABASE:forgotten              a hash that counts deleted channels, in 256 slots
+    PREFIX:DATABASE:lineage                the first replication ID under which these scripts ran
+
+In a Redis Cluster, channels are divided into partitions, and ``PREFIX:DATABASE:{PARTITION}`` takes the place of
+``PREFIX:DATABASE``. The braces are a hash tag, which puts all keys of a partition in one slot.
+
+Every script declares the ``lineage`` and ``forgotten`` keys. In a cluster, ``lineage`` is never created. Redis rejects
+a command for a migrating slot unless all its keys are on one server, so no script ever runs on a partly migrated
+partition. ``RedisCluster`` retries the script until the migration has finished.
 
 Times are Unix time in milliseconds, supplied by the calling node.
 """
@@ -16,9 +24,23 @@ from __future__ import annotations
 from typing import Final
 
 COMMON: Final = """
+local slots = KEYS[2]
+-- Return the epoch suffix that identifies this server's current term as primary. The replication ID changes with every
+-- restart and promotion. Earlier versions of relay use the run ID, so a single server keeps using that until its
+-- replication ID first changes, which lets both versions agree during an upgrade. `run` is empty in a cluster.
+local function lineage(run)
+  local info = redis.call('INFO', 'replication')
+  if string.find(info, 'role:slave', 1, true) then error({err = 'READONLY the server is a replica'}) end
+  local id = string.match(info, 'master_replid:(%x%x%x%x%x%x%x%x)')
+  if run == '' then return id or error({err = 'ERR INFO does not report master_replid'}) end
+  if not id then return run end
+  local first = redis.call('GET', KEYS[1])
+  if not first then redis.pcall('SET', KEYS[1], id) end -- may fail when Redis is full, which must not prevent reading
+  return (not first or first == id) and run or id
+end
 local function text(number) return string.format('%.0f', number) end
 local function number(text) return tonumber(text) or 0 end
--- What is over the channel's limits, or has expired, goes, the oldest first. Gives what is left.
+-- Delete the publications that have expired or exceed the channel's limits, oldest first, and update `known`.
 local function trim(name, known, now)
   local stream, before = name .. '\\0s', known.b
   local count = redis.call('XLEN', stream)
@@ -38,11 +60,11 @@ local function trim(name, known, now)
   if known.b ~= before then redis.call('HSET', name, 'b', text(known.b)) end
   known.count = count
 end
-local function forget(name, slots, slot)
+local function forget(name, slot)
   if redis.call('DEL', name, name .. '\\0s') > 0 then redis.call('HINCRBY', slots, slot, 1) end
 end
--- The channel as it is; nil when there is none, or it was empty for too long.
-local function find(name, now, idle, slots, slot)
+-- Return the channel's state, or nil if it does not exist or has been empty for too long.
+local function find(name, now, idle, slot)
   local found = redis.call('HMGET', name, 'e', 'l', 'b', 'u', 'cm', 'bm', 'am', 'rx', 'ro')
   if not found[1] then return nil end
   local known = {e = found[1], l = number(found[2]), b = number(found[3]), u = number(found[4]),
@@ -53,7 +75,7 @@ local function find(name, now, idle, slots, slot)
     found[9] = false
   end
   if known.count == 0 and not found[9] and now - known.u > idle then
-    forget(name, slots, slot)
+    forget(name, slot)
     return nil
   end
   return known
@@ -61,13 +83,15 @@ end
 """
 
 APPEND: Final = COMMON + """
-local prefix, run, idle, slots, fresh, told = ARGV[2], ARGV[3], tonumber(ARGV[4]), ARGV[6], ARGV[7], {}
-local answers = {}
-for place, each in ipairs(cmsgpack.unpack(ARGV[1])) do
-  local frame = ARGV[7 + place]
+local batch, prefix, idle, fresh = cmsgpack.unpack(ARGV[1]), ARGV[2], tonumber(ARGV[4]), ARGV[6]
+-- Redis checks maxmemory only at a script's first write, and only if that command can use memory.
+redis.call('HINCRBY', prefix .. batch[1][1] .. '\\0' .. batch[1][2], 'l', 0)
+local run, answers, told = lineage(ARGV[3]), {}, {}
+for place, each in ipairs(batch) do
+  local frame = ARGV[6 + place]
   local realm, channel, now, ends, cm, bm, am, retained, key, until_, digest, slot = unpack(each)
   local name = prefix .. realm .. '\\0' .. channel
-  local known = find(name, now, idle, slots, slot)
+  local known = find(name, now, idle, slot)
   if not known then
     -- A stream without its hash was left by an eviction: its offsets mean nothing any more.
     redis.call('DEL', name .. '\\0s')
@@ -107,21 +131,21 @@ for place, each in ipairs(cmsgpack.unpack(ARGV[1])) do
     told[#told + 1] = struct.pack('>I4', #record) .. record
   end
 end
-if #told > 0 then redis.call('PUBLISH', ARGV[5], table.concat(told)) end
+if #told > 0 then redis.call(ARGV[3] == '' and 'SPUBLISH' or 'PUBLISH', ARGV[5], table.concat(told)) end
 return answers
 """
-"""Arguments: the batch (MessagePack), key prefix, run ID, idle time, pub/sub channel, purge counter key, and the epoch
-for new channels. The frames follow separately, because Redis's MessagePack has no binary type.
+"""Arguments: the batch (MessagePack), key prefix, run ID, idle time, pub/sub channel, and the epoch for new
+channels. The frames follow separately, because Redis's MessagePack has no binary type.
 
 Returns the offset, epoch and status of each publication: 0 stored, 1 duplicate, 2 idempotency key conflict.
 """
 
 READ: Final = COMMON + """
-local name, now, idle, run = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4]
+local name, now, idle, run = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), lineage(ARGV[4])
 local low, high, since, limit, room = ARGV[5], ARGV[6], tonumber(ARGV[7]), tonumber(ARGV[8]), tonumber(ARGV[9])
 local backwards = ARGV[10] == '1'
-local slots, slot = ARGV[11], ARGV[12]
-local known = find(name, now, idle, slots, slot)
+local slot = ARGV[11]
+local known = find(name, now, idle, slot)
 local forgotten = number(redis.call('HGET', slots, slot))
 if not known then return {'', 1, 0, {}, {}, forgotten} end
 local found = {}
@@ -147,9 +171,9 @@ if retained[1] then retained = {number(retained[1]), number(retained[2]), number
 else retained = {} end
 return {known.e .. '.' .. run, known.first, known.l, found, retained, forgotten}
 """
-"""Arguments: key, now, idle time, run ID, lowest and highest ID, since, limit, bytes, 1 for backwards, and the purge
-counter's key and slot.
+"""Arguments: key, now, idle time, run ID, lowest and highest ID, since, limit, bytes, 1 for backwards, and the
+channel's field in ``forgotten``.
 """
 
-PURGE: Final = COMMON + "forget(ARGV[1], ARGV[2], ARGV[3])"
-"""Arguments: the channel's key, and the purge counter's key and slot."""
+PURGE: Final = COMMON + "forget(ARGV[1], ARGV[2])"
+"""Arguments: the channel's key, and its field in ``forgotten``."""

@@ -11,6 +11,9 @@ an old publisher connection are ignored once a newer one has been seen. This giv
 arrive in order, at most once, and after one is lost all later ones are too.
 
 A node also receives its own announcements. If they stop arriving, it reopens both connections.
+
+In a Redis Cluster, PUBLISH neither counts remote recipients nor reports lost messages. The links therefore use sharded
+pub/sub under ``PREFIX:DATABASE:{links}``, and both connections go to the one primary that serves that hash tag.
 """
 
 from __future__ import annotations
@@ -40,6 +43,11 @@ POLL_INTERVAL_S: Final = 1.0
 VERSION: Final = 1
 EAR_BYTES: Final = 9
 _HEAD: Final = Struct(">QI")
+
+
+def cluster_prefix(names: str) -> str:
+    """Return the prefix of the links' channels in a Redis Cluster, which also determines their slot."""
+    return f"{names}:{{links}}"
 
 
 class NodeAnnouncement(msgspec.Struct, array_like=True, frozen=True):
@@ -89,11 +97,16 @@ class RedisSubscription:
 
         def refused(failure: Failure) -> None:
             if self.connection.protocol is protocol:
-                self.connection.failed(failure.getErrorMessage())
-                self.connection.abort()
+                self.connection.drop(failure.getErrorMessage())
 
-        channels = [f"{self._names}:nodes", f"{self._names}:to:{name}", *self._others]
-        protocol.subscribe(channels).addCallbacks(hears, refused)
+        if self.connection.cluster:
+            prefix = cluster_prefix(self._names)
+            # The server confirms each channel separately, so send one command for each.
+            self.connection.ask("SSUBSCRIBE", f"{prefix}:to:{name}").addErrback(refused)
+            self.connection.ask("SSUBSCRIBE", f"{prefix}:nodes").addCallbacks(hears, refused)
+        else:
+            channels = [f"{self._names}:nodes", f"{self._names}:to:{name}", *self._others]
+            protocol.subscribe(channels).addCallbacks(hears, refused)
 
     def _lost(self) -> None:
         self.name = ""
@@ -108,7 +121,7 @@ class RedisTransport:
         node: A unique number, chosen at random for each run of the process.
         connect: Creates a ``RedisConnection`` from ``(up, down, message)``.
         queue_bytes_max: The limit on bytes not yet acknowledged by Redis, for all peers together.
-        others: Additional Redis channels to subscribe to, with their handlers.
+        others: Additional channels to subscribe to on a single Redis, with their handlers.
         hears: Called with True when the subscription starts, and with False when it is lost.
     """
 
@@ -196,7 +209,9 @@ class RedisTransport:
         """Do nothing; peers are removed when they stop or time out."""
 
     def _publish(self, name: str, content: bytes) -> Any:
-        return self._mouth.protocol.publish(f"{self._names}:{name}", content)
+        if self._mouth.cluster:
+            return self._mouth.ask("SPUBLISH", f"{cluster_prefix(self._names)}:{name}", content)
+        return self._mouth.ask("PUBLISH", f"{self._names}:{name}", content)
 
     def _taken(self, node: int, ear: str, size: int, heard: int) -> None:
         """Handle the reply to PUBLISH, dropping the link if the frame had no recipients."""
@@ -206,7 +221,11 @@ class RedisTransport:
 
     def _refused(self, size: int, failure: Failure) -> None:
         self.waiting -= size
-        if not failure.check(NotConnected) and self._log_throttle.due("refused") is not None:
+        if failure.check(NotConnected):
+            return
+        if self._mouth.cluster:
+            self._mouth.drop(failure.getErrorMessage())  # the slot has moved, and no frame may follow a lost one
+        elif self._log_throttle.due("refused") is not None:
             log.error("cannot publish to redis: {why}", why=failure.getErrorMessage())
 
     # --- the publisher connection -----------------------------------------------------------------------------------
@@ -321,9 +340,7 @@ class RedisTransport:
         now = self._clock.seconds()
         if now - self._echo_at > self._silent_s:
             for connection in (self._mouth, self._ear.connection):
-                if connection.protocol is not None:
-                    connection.failed(f"no answer for {self._silent_s:g} s")
-                    connection.abort()
+                connection.drop(f"no answer for {self._silent_s:g} s")
         self._say()
         for node, peer in list(self._peers.items()):
             if now - peer.heard_at > self._silent_s:

@@ -23,7 +23,7 @@ from twisted.python.failure import Failure
 from txredisapi import RedisError
 from zope.interface import implementer
 
-from relay.bridges.redis.connection import RedisConnection
+from relay.bridges.redis.client import RedisClient
 from relay.config.redis import RedisUsers
 from relay.core.auth.grant import Grant, identity_of
 from relay.core.channels.memberships import Memberships
@@ -63,13 +63,13 @@ class RedisUserDirectory:
     def __init__(
         self,
         config: RedisUsers,
-        connection: RedisConnection,
+        client: RedisClient,
         memberships: Memberships,
         online: Callable[[str], bool],
         clock: IReactorTime,
     ) -> None:
         self._config = config
-        self._connection = connection
+        self._client = client
         self._memberships = memberships
         self._online = online
         self._clock = clock
@@ -107,8 +107,9 @@ class RedisUserDirectory:
 
     async def _verify(self, hello: Hello) -> Identity:
         stored: bytes | None = None
+        key = self._config.auth_prefix + hello.user
         try:
-            stored = await self._connection.ask("GET", self._config.auth_prefix + hello.user)
+            stored = await self._client.ask(key, "GET", key)
         except RedisError as error:
             raise AuthUnavailable() from error
         given = hello.password.encode("utf-8", "surrogatepass")
@@ -137,7 +138,7 @@ class RedisUserDirectory:
 
     def _ask(self, users: Sequence[str]) -> Any:
         keys = [f"{self._config.join_prefix}:{user}" for user in users]
-        return self._connection.ask("EVAL", READ, len(keys), *keys)
+        return self._client.ask(keys[0], "EVAL", READ, len(keys), *keys)
 
     def _look(self) -> None:
         """Poll the next batch of users, sized so that all are polled within ``follow_s``."""
@@ -156,8 +157,9 @@ class RedisUserDirectory:
             else:
                 self._take(user, {})
                 del self._known[user]
-        for at in range(0, len(there), STEP):
-            users = there[at : at + STEP]
+        step = STEP if self._client.cluster is None else 1  # in a cluster, a command cannot read keys of several slots
+        for at in range(0, len(there), step):
+            users = there[at : at + step]
             self._ask(users).addCallback(lambda found, users=users: self._read(users, found)).addErrback(self._away)
 
     def _read(self, users: Sequence[str], found: Sequence[Any]) -> None:

@@ -89,11 +89,9 @@ def _redis(old: ForeignConfig, method: str) -> Json:
         old.drop("redis")
         return {}
     first, *others = old.texts("redis.addresses") or ["127.0.0.1:6379"]
-    if others:
-        old.notes.append("redis.addresses: only the first is used; relay does not use Redis Cluster")
     users = {"join_prefix": old.take("redis.joinPrefix", "cable-user-join:")}
     passwords = old.take("redis.authPrefix", "cable-user-auth:")
     if method == "redis":
         users["auth_prefix"] = passwords
-    given = {"database": old.take("redis.db", 0), "password": old.take("redis.password", "")}
+    given = {"seeds": others, "database": old.take("redis.db", 0), "password": old.take("redis.password", "")}
     return {"redis": {"address": f"tcp:{first}", **{k: v for k, v in given.items() if v}, "users": users}}

@@ -9,17 +9,20 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Final
 
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
 from relay.bridges.redis.history import told
 from relay.bridges.redis.history_subscriber import Place, RedisHistorySubscriber
-from relay.bridges.redis.transport import RedisTransport
+from relay.bridges.redis.shard_subscriber import ShardSubscriber
+from relay.bridges.redis.transport import RedisTransport, cluster_prefix
 from relay.bridges.redis.users import RedisUserDirectory
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.peers import options_for
 from relay.core.channels.event_filters import receivers
 from relay.core.collaborators import HubCollaborators
+from relay.interfaces.problems import Problem
 from relay.node.bridges.redis_stores import RedisStorageService
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
@@ -49,6 +52,7 @@ class RedisService(LeaderlessStatus, NodeService):
         self._stores = node[RedisStorageService]
         self._config = config
         self._links: RedisTransport | None = None
+        self._shards: ShardSubscriber | None = None
         self._exchange: MessageExchange | None = None
         self._connector: NodeConnector | None = None
         if node.config.cluster is None and node.config.mesh is None:
@@ -59,9 +63,7 @@ class RedisService(LeaderlessStatus, NodeService):
         self.users: RedisUserDirectory | None = None
         if config.users is not None:
             memberships = self._core.sessions.memberships
-            self.users = RedisUserDirectory(
-                config.users, self._stores.commands, memberships, self._online, node.reactor
-            )
+            self.users = RedisUserDirectory(config.users, self._stores.client, memberships, self._online, node.reactor)
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
         return found if self._connector is None else self._connector.extend(found)
@@ -69,25 +71,33 @@ class RedisService(LeaderlessStatus, NodeService):
     def _link(self, node: NodeServices) -> RedisTransport:
         """Create the transport to the other nodes.
 
-        The transport also receives every publication that is stored in a Redis history.
+        With a single Redis, the transport also receives every publication that is stored in a history. In a Redis
+        Cluster, those come directly from each shard.
         """
         config, stores = self._config, self._stores
-        history = stores.history
+        client, history = stores.client, stores.history
         assert history is not None
         place = RedisHistorySubscriber(
-            history, self._core.router.histories.told, self._followed, node.reactor, lambda: int(time.time() * 1000)
-        )
+            history, self._core.router.histories.told, self._followed, node.reactor, lambda: int(time.time() * 1000),
+            history.partition,
+        )  # fmt: skip
 
         def heard(content: bytes) -> None:
             for each in told(content):
                 place.heard(*each)
 
+        def hears(so: bool) -> None:
+            if client.cluster is None:
+                place.hears(so)
+
+        self._shards = ShardSubscriber(client, history.partition_channels, heard, place.hears, node.reactor)
+        connect = partial(client.connect, cluster_prefix(stores.names))
         options = options_for(config.messages, TOLD_S, node.config.limits.frame_bytes_max)
         # The number is unique to this run of the process, so a copied data directory causes no conflict.
         number = int.from_bytes(os.urandom(6), "big")
         return RedisTransport(
-            number, stores.connect, stores.names, node.reactor, os.urandom, options.room, config.silent_s,
-            config.nodes_max, {history.broadcast_channel.encode(): heard}, place.hears,
+            number, connect, stores.names, node.reactor, os.urandom, options.room, config.silent_s,
+            config.nodes_max, {history.broadcast_channel.encode(): heard}, hears,
         )  # fmt: skip
 
     def _followed(self, known: Iterable[Place]) -> Iterator[Place]:
@@ -114,8 +124,13 @@ class RedisService(LeaderlessStatus, NodeService):
         """Describe the nodes that share the Redis for the admin API."""
         if self._exchange is None or self._links is None:
             return ClusterShown(by="alone")
-        own = NodeSeen(node=str(self._links.node), up=self._stores.commands.protocol is not None, here=True)
+        own = NodeSeen(node=str(self._links.node), up=self._stores.client.up, here=True)
         return ClusterShown(by="redis", name=self._config.prefix, nodes=(own, *others(self._exchange)))
+
+    def problems(self) -> Iterator[Problem]:
+        """Report a subscription that fails although Redis answers commands, for example because of its ACL."""
+        if self._shards is not None and self._stores.client.up and (error := self._shards.error):
+            yield Problem("redis", f"cannot receive publications from Redis: {error}; check the server and its ACL")
 
     def _online(self, user: str) -> bool:
         assert self._config.users is not None
@@ -130,6 +145,8 @@ class RedisService(LeaderlessStatus, NodeService):
         if self._exchange is not None and self._links is not None:
             self._exchange.start()
             self._links.start()
+        if self._shards is not None:
+            self._shards.start()
         if self.users is not None:
             self.users.start()
 
@@ -139,5 +156,7 @@ class RedisService(LeaderlessStatus, NodeService):
         if self._exchange is not None and self._links is not None:
             self._exchange.stop()
             self._links.stop()
+        if self._shards is not None:
+            self._shards.stop()
         if self.users is not None:
             self.users.stop()

@@ -4,26 +4,34 @@ from __future__ import annotations
 
 import os
 import time
-from typing import Any
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
 
 from twisted.internet.endpoints import clientFromString
 from twisted.internet.interfaces import IStreamClientEndpoint
 
-from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials
+from relay.bridges.redis.client import RedisClient
+from relay.bridges.redis.connection import RedisCredentials
 from relay.bridges.redis.history import RedisHistory
 from relay.bridges.redis.presence import RedisPresence
+from relay.bridges.redis.sentinel import SentinelEndpoint
 from relay.config.addresses import host_and_port
 from relay.config.redis import Redis
 from relay.interfaces import IPresence
+from relay.interfaces.problems import Problem
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.protocols.listener import endpoint_words
+
+TLS_KINDS: Final = ("tls", "ssl")
 
 
 class RedisStorageService(NodeService):
     """Provides the Redis-backed stores. Runs when the ``redis`` section is configured.
 
     Attributes:
+        client: The client for the Redis server or cluster.
         names: The prefix of all Redis keys.
         history: The history store. None in a cluster or mesh, where its publications would not reach other nodes.
         presence: The store of last-seen times, which also writes to the node's own store.
@@ -32,68 +40,71 @@ class RedisStorageService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         config, own = node.config, node[StorageService].presence
         assert config.redis is not None
-        self._config = config.redis
-        self._reactor = node.reactor
-        self._endpoint = self._find()
-        self._outages = OutageLog(_where(config.redis))
+        shared = config.cluster is None and config.mesh is None
+        self.client = client_for(config.redis, node.reactor, writes=shared)
         self.names = f"{config.redis.prefix}:{config.redis.database}"
-        self.commands = self.connect(self._up, self._down, answers=True)
         self.history: RedisHistory | None = None
         self.presence: IPresence | None = own
-        if config.cluster is None and config.mesh is None:
-            self.presence = RedisPresence(self.commands, self.names, config.store.users_max, own)
+        if shared:
+            self.presence = RedisPresence(self.client, self.names, config.store.users_max, own)
             idle_ms = int(config.store.channel_idle_s * 1000)
-            self.history = RedisHistory(
-                self.commands, self.names, idle_ms, lambda: int(time.time() * 1000), os.urandom
-            )
+            self.history = RedisHistory(self.client, self.names, idle_ms, lambda: int(time.time() * 1000), os.urandom)
 
-    def connect(self, *args: Any, **more: Any) -> RedisConnection:
-        """Create another connection without starting it.
+    def problems(self) -> Iterator[Problem]:
+        """Report that Redis is unreachable or rejects writes.
 
-        ``args`` are passed to ``RedisConnection``, starting at its ``up`` parameter.
+        The node is unready only until it first connects, which stops the rollout of a wrong configuration. A later
+        outage affects all nodes alike, and they can still serve their own clients.
         """
-        config = self._config
-        login = RedisCredentials(
-            username=config.username, password=str(config.password), database=config.database,
-            timeout_s=config.silent_s, primary=bool(config.sentinels),
-        )  # fmt: skip
-        return RedisConnection(self._endpoint, login, self._outages, self._reactor, *args, **more)
+        unready = self.history is not None and not self.client.has_connected
+        if error := self.client.error:
+            yield Problem("redis", f"cannot use Redis: {error}; check the server and the redis settings", unready)
+        elif unready:
+            yield Problem("redis", "connecting to Redis", unready)
+        elif self.history is not None and (error := self.history.rejection):
+            yield Problem("redis", f"Redis rejects publications: {error}; check the server's memory, state and ACL")
 
     def startService(self) -> None:
         """Start connecting. The node starts even if Redis is down."""
         super().startService()
-        self.commands.start()
+        self.client.start()
 
     def stopService(self) -> None:
-        """Close the connection after flushing the commands already written."""
+        """Close the connections after flushing the commands already written."""
         super().stopService()
-        self.commands.stop()
+        self.client.stop()
 
-    def _find(self) -> IStreamClientEndpoint:
-        """Return the endpoint of the Redis server, resolved through Sentinel if that is configured."""
-        config = self._config
-        if not config.sentinels:
-            found: IStreamClientEndpoint = clientFromString(self._reactor, config.address)
-            return found
-        from relay.bridges.redis.sentinel import SentinelEndpoint  # only needed with Sentinel
 
-        kind, _, _, *options = [*endpoint_words(config.address), "", ""]
-        more = "".join(f":{each}" for each in options if each)
+def client_for(config: Redis, reactor: Any, writes: bool = True) -> RedisClient:
+    """Create the client for the ``redis`` section. If it never ``writes``, ``address`` may name a replica."""
+    kind, *words = endpoint_words(config.address)
+    if kind == "unix":
+        kind, words = "tcp", []
+    options = [each for each in words if "=" in each and not each.startswith(("host=", "port="))]
 
-        def endpoint(host: str, port: int) -> IStreamClientEndpoint:
-            host = host.replace(":", "\\:")
-            found: IStreamClientEndpoint = clientFromString(self._reactor, f"{kind}:{host}:{port}{more}")
-            return found
+    def endpoint(kind: str, options: list[str], host: str, port: int) -> IStreamClientEndpoint:
+        description = ":".join([kind, host.replace(":", "\\:"), str(port), *options])
+        found: IStreamClientEndpoint = clientFromString(reactor, description)
+        return found
 
-        return SentinelEndpoint([host_and_port(each) for each in config.sentinels], config.service, endpoint)
-
-    def _up(self, protocol: object) -> None:
-        if self.history is not None:
-            self.history.up(protocol)
-
-    def _down(self) -> None:
-        if self.history is not None:
-            self.history.down()
+    server = partial(endpoint, kind, options)
+    entries: list[IStreamClientEndpoint]
+    if config.sentinels:
+        sentinel = server
+        if config.sentinel_tls != (kind in TLS_KINDS):
+            sentinel = partial(endpoint, "tls" if config.sentinel_tls else "tcp", [])
+        sentinels = {each: sentinel(*host_and_port(each)) for each in config.sentinels}
+        sentinel_login = RedisCredentials(
+            username=config.sentinel_username, password=str(config.sentinel_password), timeout_s=config.silent_s
+        )
+        entries = [SentinelEndpoint(sentinels, config.service, server, sentinel_login, reactor)]
+    else:
+        entries = [clientFromString(reactor, config.address), *(server(*host_and_port(each)) for each in config.seeds)]
+    login = RedisCredentials(
+        username=config.username, password=str(config.password), database=config.database, timeout_s=config.silent_s,
+        primary=writes or bool(config.sentinels),
+    )  # fmt: skip
+    return RedisClient(entries, server, login, _where(config), reactor)
 
 
 def _where(config: Redis) -> str:

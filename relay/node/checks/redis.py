@@ -35,8 +35,13 @@ def check_redis(config: Config) -> Iterator[str]:
         clientFromString(cast(Any, None), redis.address)  # only parses it, so no reactor is needed
     except (ValueError, TypeError, KeyError, IndexError, OSError) as error:
         yield f"redis.address: expected a client endpoint such as tcp:10.0.0.5:6379: {error}"
-    for index, sentinel in enumerate(redis.sentinels):
-        try:
-            host_and_port(sentinel)
-        except ValueError as error:
-            yield f"redis.sentinels[{index}]: {error}"
+    if redis.sentinel_username and not redis.sentinel_password:
+        yield "redis.sentinel_password: redis.sentinel_username needs a password"
+    if redis.seeds and redis.sentinels:
+        yield "redis.seeds: a Redis Cluster does not use Sentinels; remove redis.seeds or redis.sentinels"
+    for setting, addresses in (("sentinels", redis.sentinels), ("seeds", redis.seeds)):
+        for index, address in enumerate(addresses):
+            try:
+                host_and_port(address)
+            except ValueError as error:
+                yield f"redis.{setting}[{index}]: {error}"

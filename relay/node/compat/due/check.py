@@ -43,6 +43,7 @@ def _addresses(section: DueCluster) -> Iterator[str]:
     others = [(f"peers[{index}].address", host_and_port, each.address) for index, each in enumerate(section.peers)]
     if section.locator is not None:
         others.append(("locator.address", host_and_port, section.locator.address))
+        others += [(f"locator.seeds[{at}]", host_and_port, each) for at, each in enumerate(section.locator.seeds)]
     for key, read, text in (*others, *(("allow", _network, each) for each in section.allow)):
         try:
             read(text)

@@ -11,9 +11,12 @@ from typing import Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred, gatherResults
-from twisted.internet.interfaces import IReactorTime, IStreamClientEndpoint
+from twisted.internet.interfaces import IReactorTime
 
-from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials
+from relay.bridges.redis.client import RedisClient
+from relay.bridges.redis.cluster import EndpointFactory
+from relay.bridges.redis.connection import RedisCredentials
+from relay.config.addresses import host_and_port
 from relay.config.due import DueLocator
 
 BIND_GATE, BIND_NODE, UNBIND_GATE, UNBIND_NODE = range(1, 5)
@@ -43,7 +46,7 @@ class Locator:
     """
 
     def __init__(
-        self, section: DueLocator, id_: str, endpoint: IStreamClientEndpoint, clock: IReactorTime,
+        self, section: DueLocator, id_: str, endpoint: EndpointFactory, clock: IReactorTime,
         warn: Callable[[str, str], None],
     ) -> None:  # fmt: skip
         self.nodes: dict[int, dict[str, str]] = {}
@@ -52,11 +55,17 @@ class Locator:
         self._warn = warn
         login = RedisCredentials(
             username=section.username, password=str(section.password), database=section.database,
-            timeout_s=section.timeout_s,
+            timeout_s=section.timeout_s, primary=True,
         )  # fmt: skip
-        outages = OutageLog(section.address)
-        self._commands = RedisConnection(endpoint, login, outages, clock, self._read_all, _nothing, answers=True)
-        self._events = RedisConnection(endpoint, login, outages, clock, self._subscribe, _nothing, self._event_received)
+        entries = [endpoint(*host_and_port(each)) for each in (section.address, *section.seeds)]
+        self._commands = RedisClient(entries, endpoint, login, section.address, clock, self._read_all)
+        # A Redis Cluster sends these events to all its servers, so any key will do to choose one.
+        self._events = self._commands.connect(section.prefix, self._subscribe, _nothing, self._event_received)
+
+    @property
+    def error(self) -> str:
+        """Why the locator's Redis cannot be used, or "" if it can."""
+        return self._commands.error
 
     def start(self) -> None:
         """Start connecting. The gate starts even if Redis is down."""
@@ -65,7 +74,7 @@ class Locator:
 
     def stop(self) -> Deferred[Any]:
         """Close the connections after flushing them."""
-        return gatherResults([self._commands.stop(), self._events.stop()])
+        return gatherResults([self._events.stop(), self._commands.stop()])
 
     def bind(self, uid: int) -> Deferred[bool]:
         """Bind the user to this gate and load the user's entry in ``nodes``. Fire with True if both succeed."""
@@ -81,7 +90,7 @@ class Locator:
     def _change(self, script: str, uid: int, kind: int) -> Deferred[bool]:
         key, channel = f"{self._prefix}:user:{uid}:gate", f"{self._prefix}:cluster:gate:event"
         event = msgspec.json.encode(Event(uid, kind, self._id, "gate"))
-        return self._done(self._commands.ask("EVAL", script, 1, key, self._id, channel, event))
+        return self._done(self._commands.ask(key, "EVAL", script, 1, key, self._id, channel, event))
 
     def _read(self, uid: int) -> Deferred[bool]:
         before = dict(self.nodes[uid])
@@ -92,7 +101,8 @@ class Locator:
                 newer = {alias: id_ for alias, id_ in self.nodes[uid].items() if before.get(alias) != id_}
                 self.nodes[uid] = dict(zip(texts[::2], texts[1::2], strict=True)) | newer
 
-        return self._done(self._commands.ask("HGETALL", f"{self._prefix}:user:{uid}:node").addCallback(read))
+        key = f"{self._prefix}:user:{uid}:node"
+        return self._done(self._commands.ask(key, "HGETALL", key).addCallback(read))
 
     def _done(self, asked: Deferred[Any]) -> Deferred[bool]:
         def failed(failure: Any) -> bool:
@@ -101,9 +111,9 @@ class Locator:
 
         return asked.addCallbacks(lambda _: True, failed)
 
-    def _read_all(self, _: object) -> None:
+    def _read_all(self, _: object = None) -> None:
         """Reload all node bindings after a reconnect, because events may have been missed."""
-        for uid in self.nodes if self._commands.protocol is not None else ():
+        for uid in self.nodes if self._commands.has_connected else ():
             self._read(uid)
 
     def _subscribe(self, protocol: Any) -> None:

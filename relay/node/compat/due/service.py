@@ -7,6 +7,7 @@ reports to them: ``work``, ``busy``, ``hang`` or ``shut``.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final
 
 import msgspec
@@ -25,6 +26,7 @@ from relay.dialects.due.frames import form_of
 from relay.dialects.due.instances import Instance, endpoint_of, instance_in, instance_of
 from relay.dialects.due.link import Request
 from relay.errors import ConfigError, Unavailable
+from relay.interfaces.problems import Problem
 from relay.node.admission import AdmissionService
 from relay.node.bridges.registry import catalog_for
 from relay.node.compat.due.gate import GateRequestHandler
@@ -63,8 +65,7 @@ class DueService(NodeService):
         self._peers = Peers(self._links, self._endpoint)
         self._locator: Locator | None = None
         if section.locator is not None:
-            endpoint = self._endpoint(*host_and_port(section.locator.address))
-            self._locator = Locator(section.locator, self._id, endpoint, reactor, self._links.warn)
+            self._locator = Locator(section.locator, self._id, self._endpoint, reactor, self._links.warn)
         self._listener_context: ListenerContext | None = None
         self._role: GateRequestHandler | RemoteClients
         if section.role == "gate":
@@ -104,6 +105,11 @@ class DueService(NodeService):
         self._links.frame_bytes_max = config.limits.frame_bytes_max
         if self._listener_context is not None:
             self._listener_context.limits, self._listener_context.timing = config.limits, config.timing
+
+    def problems(self) -> Iterator[Problem]:
+        """Report that the locator's Redis is unusable."""
+        if self._locator is not None and (error := self._locator.error):
+            yield Problem("redis", f"cannot use due's Redis: {error}; check the server and due_cluster.locator")
 
     def drain(self) -> None:
         """Enter due's ``hang`` state, so that gates choose other nodes."""

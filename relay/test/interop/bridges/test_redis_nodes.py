@@ -6,6 +6,8 @@ import asyncio
 import re
 import signal
 import time
+import urllib.error
+import urllib.request
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
@@ -16,7 +18,8 @@ from relay.client.aio import Client, connect
 from relay.client.events import Event
 from relay.errors import Unavailable
 from relay.test.support.paths import DOCS
-from relay.test.support.servers.redis_process import sharing
+from relay.test.support.servers.node_process import running
+from relay.test.support.servers.redis_process import RedisProcess, sharing
 
 WAIT_S = 60.0
 QUEUE_BYTES_MAX = 65_536
@@ -67,6 +70,25 @@ class SharedRedisTests(SynchronousTestCase):
         }
         with sharing(2, config, "--user", *user.split()) as (self.redis, self.nodes):
             asyncio.run(self.scenario())
+
+    def test_node_that_never_connected_is_unready(self):
+        """A wrong password is named by /readyz, until it is corrected on the server."""
+        redis = RedisProcess().start()
+        self.addCleanup(redis.close)
+
+        def readiness():
+            try:
+                with urllib.request.urlopen(f"{node.page}readyz", timeout=10) as answer:
+                    return answer.status, ""
+            except urllib.error.HTTPError as error:
+                return error.code, error.read().decode()
+
+        with running({"redis": {"address": redis.address, "username": "relay", "password": "hunter2"}}) as node:
+            node.wait_until(lambda: "WRONGPASS" in readiness()[1])
+            self.assertEqual(readiness()[0], 503)
+            self.assertNotIn("hunter2", readiness()[1] + node.log)
+            redis.call("ACL", "SETUSER", "relay", "on", ">hunter2", "~*", "&*", "+@all")
+            node.wait_until(lambda: readiness()[0] == 200)
 
     async def scenario(self) -> None:
         """Everything, in turn."""
@@ -138,10 +160,14 @@ class SharedRedisTests(SynchronousTestCase):
         self.redis.end(signal.SIGKILL)
         with self.assertRaises(Unavailable):
             await ann.publish("kept.1", "lost")
+        problem = 'relay_problems{kind="redis"}'
+        await until(lambda: self.nodes[0].metrics().get(problem))
+        self.assertEqual(self.nodes[0].metrics()["relay_ready"], 1)  # it can still serve its own clients
         await asyncio.to_thread(self.redis.start)
         after = await again(lambda: ann.publish("kept.1", "after"))
         assert after is not None
         self.assertEqual(after.offset, 1)
+        await until(lambda: not self.nodes[0].metrics().get(problem))
         self.assertNotEqual(after.epoch, before.epoch)
         await again(lambda: bob.history("kept.1"))
         async with await connect(self.nodes[1].tcp) as late:

@@ -12,6 +12,7 @@ from twisted.internet.defer import inlineCallbacks
 from twisted.internet.endpoints import clientFromString
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.bridges.redis.connection import RedisCredentials
 from relay.bridges.redis.sentinel import SentinelEndpoint
 from relay.client.aio import connect
 from relay.client.protocol.connection import CannotConnect
@@ -82,8 +83,8 @@ class SentinelTests(LinksTestCase):
         def endpoint(host: str, port: int) -> Any:
             return clientFromString(reactor, f"tcp:{host}:{port}")
 
-        primary = SentinelEndpoint([("127.0.0.1", sentinel.port)], "main", endpoint)
-        self.addCleanup(primary.stop)
+        login = RedisCredentials()
+        primary = SentinelEndpoint({"a": endpoint("127.0.0.1", sentinel.port)}, "main", endpoint, login, reactor)
         (a, at_a), (_, at_b) = (self.node(number, endpoint=primary, silent_s=1.0) for number in (1, 2))
         yield self.until(lambda: at_a.up and at_b.up)
         yield self.until(lambda: b"slaves=1" in (sentinel.ask("INFO", "sentinel") or b""))

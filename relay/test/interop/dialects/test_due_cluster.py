@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
+from functools import partial
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any, Literal
@@ -436,8 +437,8 @@ class ServerTests(WithServers):
         redis = RedisProcess()
         self.addCleanup(redis.close)
         redis.start().ask("HSET", "due:locate:user:7:node", "game", "a")
-        endpoint = HostnameEndpoint(self.reactor, "127.0.0.1", redis.port)
-        locator = Locator(DueLocator(timeout_s=600), "relay", endpoint, self.reactor, lambda *_: None)
+        section = DueLocator(address=f"127.0.0.1:{redis.port}", timeout_s=600)
+        locator = Locator(section, "relay", partial(HostnameEndpoint, self.reactor), self.reactor, lambda *_: None)
         event = '{"uid":7,"type":%d,"insID":"b","insKind":"node","insName":"game"}'
 
         async def run() -> None:

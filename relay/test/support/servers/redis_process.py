@@ -4,21 +4,28 @@ from __future__ import annotations
 
 import contextlib
 import socket
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+import hiredis
+
 from relay.bench.ports import free_port
 from relay.test.support.requirements import require
+from relay.test.support.servers.conda import conda_prefix
 from relay.test.support.servers.node_process import NodeProcess, merged
 from relay.test.support.servers.server_process import ServerProcess
 
+VALKEY = "valkey-server=9.1.0"
+WAIT_S = 60.0
+
 
 class RedisProcess(ServerProcess):
-    """A Redis server, or a Sentinel if ``sentinel`` is set. ``settings`` are extra command-line arguments."""
+    """A Redis or Valkey server, or a Sentinel if ``sentinel`` is set. ``settings`` are extra arguments."""
 
-    def __init__(self, *settings: str, sentinel: bool = False) -> None:
-        self.program = require("redis-server")
+    def __init__(self, *settings: str, sentinel: bool = False, valkey: bool = False) -> None:
+        self.program = str(conda_prefix(VALKEY) / "bin/valkey-server") if valkey else require("redis-server")
         super().__init__("redis")
         self.port = free_port()
         self.settings = settings
@@ -35,7 +42,7 @@ class RedisProcess(ServerProcess):
         if self.sentinel:
             file = self.folder / "sentinel.conf"
             file.touch()
-            command += [str(file), "--sentinel"]
+            command += [str(file), "--sentinel", *self.settings]
         else:
             command += ["--save", "", *self.settings]
         command += ["--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(self.folder)]
@@ -49,6 +56,37 @@ class RedisProcess(ServerProcess):
             connection.sendall(f"*{len(words)}\r\n{parts}".encode())
             return connection.recv(65_536)
         return None
+
+    def call(self, *words: object) -> Any:
+        """Send a command and return the decoded reply. Raise ``hiredis.ReplyError`` if it is an error."""
+        reader = hiredis.Reader()
+        with socket.create_connection(("127.0.0.1", self.port), 60) as connection:
+            connection.sendall(hiredis.pack_command(words))
+            while (reply := reader.gets()) is False:
+                data = connection.recv(65_536)
+                assert data, "Redis closed the connection"
+                reader.feed(data)
+        if isinstance(reply, hiredis.ReplyError):
+            raise reply
+        return reply
+
+    def info(self, *command: str) -> dict[str, str]:
+        """Return the fields of INFO, or of another command with the same format."""
+        return dict(line.partition(":")[::2] for line in self.call(*command or ["INFO"]).decode().splitlines())
+
+    def follow(self, primary: RedisProcess) -> None:
+        """Become a replica of ``primary``, and wait until its data has been copied."""
+        primary.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
+        self.call("REPLICAOF", "127.0.0.1", primary.port)
+        wait_for(lambda: self.info()["master_link_status"] == "up", "the replica to synchronize")
+
+
+def wait_for(condition: Callable[[], object], what: str) -> None:
+    """Block until ``condition()`` is true, or raise ``AssertionError`` after a timeout."""
+    deadline = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(0.05)
 
 
 def linked(node: NodeProcess) -> int:

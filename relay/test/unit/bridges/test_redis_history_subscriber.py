@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Sequence
 from typing import cast
 
+import msgspec
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -28,10 +29,12 @@ class Missed(SynchronousTestCase):
         self.history = MemoryStore(Store(), self.now_ms, os.urandom).history
         self.given: list[tuple[str, int]] = []
         self.away = False
+        self.lineage = "one"
         history = cast(IHistory, self)
         self.told = RedisHistorySubscriber(
-            history, self.give, lambda known: {("r", "a"), *known}, self.clock, self.now_ms
-        )
+            history, self.give, lambda known: {("r", "a"), *known}, self.clock, self.now_ms,
+            lambda realm, channel: int(channel == "z"),
+        )  # fmt: skip
 
     def now_ms(self) -> int:
         """Of all clocks."""
@@ -46,7 +49,11 @@ class Missed(SynchronousTestCase):
         if self.away:
             done(HistoryResult("", 1, 0, error=Unavailable("away")))
         else:
-            self.history.read(wanted, done)
+            self.history.read(wanted, lambda page: done(msgspec.structs.replace(page, epoch=self.epoch)))
+
+    @property
+    def epoch(self) -> str:
+        return f"log.{self.lineage}"
 
     def store(self, channel: str, count: int, heard: bool = True) -> None:
         """Some node publishes."""
@@ -55,7 +62,7 @@ class Missed(SynchronousTestCase):
         def done(stored: Sequence[HistoryAppend]) -> None:
             for each in stored:
                 if heard:
-                    self.told.heard("r", channel, each.epoch, Publication(each.offset, each.at_ms, 0, each.frame))
+                    self.told.heard("r", channel, self.epoch, Publication(each.offset, each.at_ms, 0, each.frame))
 
         self.history.append(batch, done)
 
@@ -122,3 +129,66 @@ class Missed(SynchronousTestCase):
         self.given.clear()
         self.told.hears(True)
         self.assertEqual(sorted(self.given), [("a", 2), ("f", 2)])
+
+    def test_publication_that_was_already_fetched_is_not_delivered_again(self) -> None:
+        """A read can overtake the subscription, because they use different connections."""
+        self.store("a", 1)
+        self.told.hears(False)
+        self.store("a", 1, heard=False)
+        self.told.hears(True)
+        self.told.heard("r", "a", self.epoch, Publication(2, self.now_ms(), 0, b"x"))
+        self.assertEqual(self.given, [("a", 1), ("a", 2)])
+
+    def test_offsets_that_a_new_primary_assigned_again_are_delivered(self) -> None:
+        """The new primary has only the first two of four publications, and then stores a third."""
+        self.store("a", 2)
+        for offset in (3, 4):
+            self.told.heard("r", "a", self.epoch, Publication(offset, self.now_ms(), 0, b"lost"))
+        self.told.hears(False)
+        self.clock.advance(1)
+        self.lineage = "two"
+        self.store("a", 1, heard=False)
+        self.told.hears(True)
+        self.assertEqual([offset for _, offset in self.given], [1, 2, 3, 4, 3])
+
+    def test_new_primary_with_all_data_repeats_nothing(self) -> None:
+        self.store("a", 2)
+        self.told.hears(False)
+        self.clock.advance(1)
+        self.lineage = "two"
+        self.store("a", 1, heard=False)
+        self.told.hears(True)
+        self.assertEqual([offset for _, offset in self.given], [1, 2, 3])
+
+    def test_broadcast_from_a_replaced_primary_is_dropped(self) -> None:
+        """The earlier epoch is accepted again only when the current primary reports it."""
+        self.told.hears(True)
+        self.store("a", 1)
+        self.lineage = "two"
+        self.store("a", 1)
+        self.away = True
+        for offset in (2, 3):
+            self.told.heard("r", "a", "log.one", Publication(offset, self.now_ms(), 0, b"stale"))
+        self.away = False
+        self.clock.advance(history_subscriber.AGAIN_S)
+        self.assertEqual(self.given, [("a", 1), ("a", 2)])
+        self.lineage = "one"
+        self.store("a", 2)
+        self.assertEqual([offset for _, offset in self.given], [1, 2, 3, 4])
+
+    def test_partitions_catch_up_independently(self) -> None:
+        """A partition that is lost again while it catches up does not hold back the others."""
+        self.patch(history_subscriber, "READS_MAX", 1)
+        for name in "az":
+            self.store(name, 1)
+            self.store(name, 1, heard=False)
+        self.given.clear()
+        self.away = True
+        self.told.hears(True, [1])
+        self.told.hears(False, [1])
+        self.clock.advance(history_subscriber.AGAIN_S)
+        self.away = False
+        self.told.hears(True, [0])
+        self.assertEqual(self.given, [("a", 2)])
+        self.told.hears(True, [1])
+        self.assertEqual(self.given, [("a", 2), ("z", 2)])

@@ -1,0 +1,222 @@
+"""A client for a single Redis server or a Redis Cluster. It finds out which it is when it connects."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn
+
+import attrs
+from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.interfaces import IReactorTime, IStreamClientEndpoint
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay.bridges.redis.cluster import Address, EndpointFactory, RedisCluster, slot_of
+from relay.bridges.redis.connection import REPLICA, NotSent, OutageLog, RedisConnection, RedisCredentials, Word
+from relay.config.addresses import written
+
+
+class RedisClient:
+    """Sends each command to the primary that serves its key, and follows that primary when it changes.
+
+    Args:
+        entries: The configured endpoints, which are tried in turn.
+        endpoint: Creates the endpoint for a server that a cluster has named.
+        where: Describes the configured endpoints in log messages.
+        connected: Called whenever a connection for commands has been established.
+
+    Attributes:
+        entry: The connection to one of ``entries``. With a single server, it carries all commands.
+        cluster: The cluster to which ``entry`` leads, or None if it leads to a single server or has not connected yet.
+        observers: Functions to call after ``cluster`` or its slot map has changed.
+    """
+
+    def __init__(
+        self, entries: Sequence[IStreamClientEndpoint], endpoint: EndpointFactory, login: RedisCredentials, where: str,
+        clock: IReactorTime, connected: Callable[[], object] = lambda: None,
+    ) -> None:  # fmt: skip
+        self._entries = deque(entries)
+        self._endpoint = endpoint
+        self._login = attrs.evolve(login, inspect=True)
+        self._outages = OutageLog(where)
+        self._clock = clock
+        self._on_connected = connected
+        self._has_connected = False
+        self._dedicated: list[_DedicatedConnection] = []
+        self._waiting: list[Deferred[None]] = []
+        """The attempts to open a dedicated connection that wait until its server is known."""
+        self.cluster: RedisCluster | None = None
+        self.observers: list[Callable[[], object]] = []
+        self.entry = RedisConnection(
+            _Endpoint(self._connect_entry), self._login, self._outages, clock, self._entry_up, self._entry_down,
+            answers=True,
+        )  # fmt: skip
+
+    @property
+    def timeout_s(self) -> float:
+        """How long a server may take to answer."""
+        return self._login.timeout_s
+
+    @property
+    def up(self) -> bool:
+        """Whether commands for any key can be sent."""
+        return self.entry.protocol is not None if self.cluster is None else self.cluster.up
+
+    @property
+    def has_connected(self) -> bool:
+        """Whether any primary has ever accepted this client's login."""
+        return self._has_connected
+
+    @property
+    def error(self) -> str:
+        """Why Redis, or a part of it, cannot be used. It is "" while it works, and during the first attempt."""
+        error = self.entry.error if self.cluster is None else self.cluster.error
+        return error or next((each.connection.error for each in self._dedicated if each.connection.error), "")
+
+    def start(self) -> None:
+        """Connect, and reconnect after every failure."""
+        self.entry.start()
+
+    def stop(self) -> Deferred[Any]:
+        """Close the connections for commands. Dedicated connections are stopped by their owners."""
+        return gatherResults([self.entry.stop(), *([] if self.cluster is None else [self.cluster.stop()])])
+
+    def ask(self, key: str, *words: Word) -> Deferred[Any]:
+        """Send a command that uses ``key``, and otherwise only keys with the same hash tag.
+
+        Commands with the same ``key`` run in order. Failures are reported as txredisapi's ``RedisError``.
+        """
+        if self.cluster is not None:
+            return self.cluster.ask(key, *words)
+        return self.entry.ask(*words).addErrback(self._notice_demotion)
+
+    def connect(
+        self, key: str, up: Callable[[Any], object], down: Callable[[], object],
+        message: Callable[[bytes, bytes], object] | None = None,
+    ) -> RedisConnection:  # fmt: skip
+        """Create a dedicated connection to the primary that serves ``key``, without starting it.
+
+        It reconnects when another server takes over. The other arguments are those of ``RedisConnection``.
+        """
+
+        def connected(protocol: Any) -> None:
+            up(protocol)
+            self._follow(dedicated)  # the slot may have moved during the login
+
+        endpoint = _Endpoint(lambda factory: self._connect_dedicated(dedicated, factory))
+        connection = RedisConnection(endpoint, self._login, self._outages, self._clock, connected, down, message)
+        dedicated = _DedicatedConnection(slot_of(key), connection)
+        self._dedicated.append(dedicated)
+        return connection
+
+    def connect_to(
+        self, address: Address, up: Callable[[Any], object], down: Callable[[], object],
+        message: Callable[[bytes, bytes], object] | None = None,
+    ) -> RedisConnection:  # fmt: skip
+        """Create a connection to one server of the cluster, without starting it."""
+        endpoint = _Endpoint(lambda factory: self._endpoint(*address).connect(factory))
+        outages = OutageLog(written(*address))
+        return RedisConnection(endpoint, self._login, outages, self._clock, up, down, message, answers=message is None)
+
+    # --- the configured servers -------------------------------------------------------------------------------------
+
+    def _connect_entry(self, factory: Any) -> Deferred[Any]:
+        if self.entry.error:
+            self._entries.rotate(-1)
+        connecting: Deferred[Any] = self._entries[0].connect(factory)
+        # Allow for a query to the Sentinels, which has its own timeout.
+        return connecting.addTimeout(2 * self.timeout_s, self._clock, _timed_out)
+
+    def _entry_up(self, protocol: object) -> None:
+        if self.entry.cluster and self.cluster is None:
+            self.cluster = RedisCluster(self.entry, self._connect_primary, self._clock, self.timeout_s, self._changed)
+            self.cluster.start()
+        elif not self.entry.cluster:
+            cluster, self.cluster = self.cluster, None
+            if cluster is not None:
+                cluster.stop()
+            self._changed()
+            self._primary_up(protocol)
+
+    def _entry_down(self) -> None:
+        if self.entry.error == REPLICA:
+            for each in self._dedicated:
+                each.connection.drop(REPLICA)
+
+    def _notice_demotion(self, failure: Failure) -> Failure:
+        if self._login.primary and "READONLY" in failure.getErrorMessage():
+            self.entry.drop(REPLICA)
+        return failure
+
+    def _connect_primary(self, address: Address) -> RedisConnection:
+        return self.connect_to(address, self._primary_up, self._primary_down)
+
+    def _primary_up(self, protocol: object) -> None:
+        self._has_connected = True
+        self._on_connected()
+
+    def _primary_down(self) -> None:
+        if self.cluster is not None:
+            self.cluster.refresh_soon()
+
+    def _changed(self) -> None:
+        for each in self._dedicated:
+            self._follow(each)
+        waiting, self._waiting = self._waiting, []
+        for attempt in waiting:
+            attempt.callback(None)
+        for observer in self.observers:
+            observer()
+
+    # --- dedicated connections --------------------------------------------------------------------------------------
+
+    def _connect_dedicated(self, dedicated: _DedicatedConnection, factory: Any) -> Deferred[Any]:
+        def connect(_: object = None) -> Deferred[Any]:
+            dedicated.address = self._owner(dedicated)
+            if self.cluster is not None and dedicated.address is None:
+                raise NotSent(f"slot {dedicated.slot} has no known primary")
+            endpoint = self._entries[0] if dedicated.address is None else self._endpoint(*dedicated.address)
+            connecting: Deferred[Any] = endpoint.connect(factory)
+            if self.cluster is None:
+                return connecting
+            # A dead primary must not keep the connection from trying its successor.
+            return connecting.addTimeout(self.timeout_s, self._clock, _timed_out)
+
+        known: Deferred[None] = Deferred(lambda cancelled: self._waiting.remove(cancelled))
+        if self._has_connected or self._owner(dedicated) is not None:
+            known.callback(None)
+        else:
+            self._waiting.append(known)
+        return known.addCallback(connect)
+
+    def _owner(self, dedicated: _DedicatedConnection) -> Address | None:
+        return None if self.cluster is None else self.cluster.owner(dedicated.slot)
+
+    def _follow(self, dedicated: _DedicatedConnection) -> None:
+        if dedicated.address != self._owner(dedicated):
+            dedicated.connection.drop(f"slot {dedicated.slot} has a new primary")
+
+
+def _timed_out(result: object, timeout_s: float) -> NoReturn:
+    raise NotSent(f"no connection after {timeout_s:g} s")
+
+
+@attrs.define(eq=False)
+class _DedicatedConnection:
+    """A connection that follows a slot. ``address`` is the cluster's server that it uses, or None without a cluster."""
+
+    slot: int
+    connection: RedisConnection
+    address: Address | None = None
+
+
+@implementer(IStreamClientEndpoint)
+class _Endpoint:
+    """An endpoint that calls a function to connect."""
+
+    def __init__(self, connect: Callable[[Any], Deferred[Any]]) -> None:
+        self._connect = connect
+
+    def connect(self, protocolFactory: Any) -> Deferred[Any]:  # noqa: N803 - Twisted's name
+        return self._connect(protocolFactory)

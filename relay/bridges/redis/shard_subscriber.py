@@ -1,0 +1,212 @@
+"""Keeps a node subscribed to a fixed list of sharded pub/sub channels in a Redis Cluster.
+
+A cluster forwards an ordinary PUBLISH to all its servers, so more shards would not add throughput. A sharded channel
+belongs to a slot, like a key, and its messages stay within the shard. The subscriber has to follow the slot when it
+moves, and misses the messages that are published in between.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet.defer import gatherResults
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.python.failure import Failure
+from txredisapi import RedisError
+
+from relay.bridges.redis.client import RedisClient
+from relay.bridges.redis.cluster import Address, slot_of
+from relay.bridges.redis.connection import RedisConnection
+from relay.config.addresses import written
+
+CHECK_INTERVAL_S: Final = 1.0
+CHECK_SOON_S: Final = 0.02
+
+
+class _Shard:
+    """The subscriber connection to one primary. Channels are identified by their index.
+
+    Attributes:
+        requested: The channels whose subscription has been requested or confirmed.
+        subscribed: The channels whose subscription has been confirmed.
+        pinged_at: When the unanswered PING was sent, if there is one.
+        rejection: Why the server rejected the latest subscription, unless that was a redirection.
+    """
+
+    connection: RedisConnection
+
+    def __init__(self) -> None:
+        self.requested: set[int] = set()
+        self.subscribed: set[int] = set()
+        self.pinged_at: float | None = None
+        self.rejection = ""
+
+
+class ShardSubscriber:
+    """Subscribes to each channel at the primary of its slot. It does nothing while the client has no cluster.
+
+    Args:
+        channels: Returns the names of the channels.
+        message: Called with the content of each message.
+        hears: Called with True or False and the indexes of channels, when their subscriptions start or end. Messages
+            are passed on only in between.
+    """
+
+    def __init__(
+        self, client: RedisClient, channels: Callable[[], Sequence[bytes]], message: Callable[[bytes], object],
+        hears: Callable[[bool, Collection[int]], object], clock: IReactorTime,
+    ) -> None:  # fmt: skip
+        self._client = client
+        self._list_channels = channels
+        self._message = message
+        self._hears = hears
+        self._clock = clock
+        self._channels: list[tuple[bytes, int]] = []
+        """The name and slot of each channel."""
+        self._indexes: dict[bytes, int] = {}
+        self._shards: dict[Address, _Shard] = {}
+        self._unreported: set[int] = set()
+        """The new subscriptions that ``hears`` has not been told about. They are reported in bulk to save work."""
+        self._timer: IDelayedCall | None = None
+
+    @property
+    def error(self) -> str:
+        """Why the messages of some shard cannot be received, or "" if no such problem is known."""
+        for address, shard in self._shards.items():
+            if why := shard.connection.error or shard.rejection:
+                return f"cluster primary {written(*address)}: {why}"
+        return ""
+
+    def start(self) -> None:
+        """Subscribe as soon as the client has found a cluster."""
+        self._client.observers.append(self._check_soon)
+        self._check_soon()
+
+    def stop(self) -> None:
+        """Close all connections."""
+        if self._check_soon in self._client.observers:
+            self._client.observers.remove(self._check_soon)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        for address in list(self._shards):
+            self._close(address)
+
+    def _check_soon(self) -> None:
+        if self._timer is None:
+            self._timer = self._clock.callLater(CHECK_SOON_S, self._check)
+        elif self._timer.getTime() > self._clock.seconds() + CHECK_SOON_S:
+            self._timer.reset(CHECK_SOON_S)
+
+    def _check(self) -> None:
+        """Bring the connections and subscriptions in line with the slot map."""
+        cluster, self._timer = self._client.cluster, None
+        wanted: dict[Address, set[int]] = {}
+        if cluster is not None:
+            self._timer = self._clock.callLater(CHECK_INTERVAL_S, self._check)
+            if not self._channels:
+                self._channels = [(name, slot_of(name)) for name in self._list_channels()]
+                self._indexes = {name: index for index, (name, _) in enumerate(self._channels)}
+            for index, (_, slot) in enumerate(self._channels):
+                if (owner := cluster.owner(slot)) is not None:
+                    wanted.setdefault(owner, set()).add(index)
+        for address, shard in list(self._shards.items()):
+            if address in wanted:
+                self._forget(shard, shard.requested - wanted[address])
+            else:
+                self._close(address)
+        for address, indexes in wanted.items():
+            shard = self._shards.get(address) or self._open(address)
+            if shard.connection.protocol is not None:
+                self._subscribe(shard, indexes - shard.requested)
+                self._ping(shard)
+
+    def _open(self, address: Address) -> _Shard:
+        shard = self._shards[address] = _Shard()
+
+        def up(protocol: object) -> None:
+            if self._shards.get(address) is shard:
+                self._check_soon()
+
+        def down() -> None:
+            self._forget(shard, set(shard.requested))
+
+        shard.connection = self._client.connect_to(address, up, down, partial(self._received, shard))
+        shard.connection.unsubscribed = partial(self._unsubscribed, shard)
+        shard.connection.start()
+        return shard
+
+    def _close(self, address: Address) -> None:
+        shard = self._shards.pop(address)
+        self._forget(shard, set(shard.requested))
+        shard.connection.stop()
+
+    def _subscribe(self, shard: _Shard, indexes: set[int]) -> None:
+        def confirmed(_: object, index: int) -> None:
+            if index in shard.requested and index not in shard.subscribed:
+                shard.rejection = ""
+                shard.subscribed.add(index)
+                self._unreported.add(index)
+
+        def rejected(failure: Failure, index: int) -> None:
+            failure.trap(RedisError)
+            text = failure.getErrorMessage()
+            shard.rejection = "" if text.startswith("MOVED") else text
+            self._lose(shard, index)
+
+        if not indexes:
+            shard.rejection = ""
+        else:
+            shard.requested |= indexes
+            gatherResults([
+                shard.connection.ask("SSUBSCRIBE", self._channels[index][0]).addCallbacks(
+                    confirmed, rejected, callbackArgs=(index,), errbackArgs=(index,)
+                )
+                for index in indexes
+            ]).addCallback(self._report)  # fmt: skip
+
+    def _ping(self, shard: _Shard) -> None:
+        """Detect a connection that has silently died, which would otherwise look like a quiet one."""
+
+        def answered(reply: Any) -> None:
+            shard.pinged_at = None  # an error is an answer too, and a lost connection is reported separately
+
+        now, timeout_s = self._clock.seconds(), self._client.timeout_s
+        if shard.pinged_at is None:
+            shard.pinged_at = now
+            shard.connection.ask("PING").addBoth(answered)
+        elif now - shard.pinged_at > timeout_s:
+            shard.connection.drop(f"no answer for {timeout_s:g} s")
+
+    def _received(self, shard: _Shard, channel: bytes, content: bytes) -> None:
+        index = self._indexes.get(channel)
+        if index in shard.subscribed:
+            if index in self._unreported:
+                self._report()
+            self._message(content)
+
+    def _report(self, _: object = None) -> None:
+        indexes, self._unreported = self._unreported, set()
+        if indexes:
+            self._hears(True, indexes)
+
+    def _unsubscribed(self, shard: _Shard, channel: bytes) -> None:
+        index = self._indexes.get(channel)
+        if index in shard.subscribed:
+            self._lose(shard, index)
+
+    def _lose(self, shard: _Shard, index: int) -> None:
+        """Handle a subscription that the server has rejected or ended, usually because the slot has moved."""
+        self._forget(shard, shard.requested & {index})
+        if self._client.cluster is not None:
+            self._client.cluster.refresh_soon()
+
+    def _forget(self, shard: _Shard, indexes: set[int]) -> None:
+        lost = indexes & shard.subscribed
+        shard.requested -= indexes
+        shard.subscribed -= lost
+        self._unreported -= lost
+        if lost:
+            self._hears(False, lost)

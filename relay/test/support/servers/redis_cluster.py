@@ -1,0 +1,151 @@
+"""Runs a real Redis Cluster or Valkey Cluster on free loopback ports. All calls block."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+from pathlib import Path
+
+from hiredis import ReplyError
+
+from relay.bench.ports import free_port
+from relay.bridges.redis.cluster import SLOTS
+from relay.test.support.servers.redis_process import WAIT_S, RedisProcess, wait_for
+
+
+class RedisClusterProcesses:
+    """A cluster whose slots are divided evenly among ``shards`` primaries.
+
+    Attributes:
+        primaries: The current primary of each shard.
+        replicas: The current replica of each shard, or nothing if the cluster has no replicas.
+    """
+
+    def __init__(self, *settings, shards=3, replicas=True, valkey=False, node_timeout_ms=2000):
+        self._valkey = valkey
+        self._bus_ports = {}
+        self._settings = (
+            "--cluster-enabled", "yes", "--cluster-node-timeout", str(node_timeout_ms),
+            "--cluster-replica-validity-factor", "0", "--repl-diskless-sync-delay", "0", *settings,
+        )  # fmt: skip
+        self.primaries = [self._server() for _ in range(shards)]
+        self.replicas = [self._server() for _ in range(shards if replicas else 0)]
+
+    def _server(self):
+        bus_port = free_port()
+        server = RedisProcess(*self._settings, "--cluster-port", str(bus_port), valkey=self._valkey)
+        self._bus_ports[server] = bus_port
+        return server
+
+    @property
+    def servers(self):
+        return [*self.primaries, *self.replicas]
+
+    def start(self):
+        """Start the servers, and wait until they have formed a cluster."""
+        servers, shards = self.servers, len(self.primaries)
+        for number, server in enumerate(servers):
+            server.start().call("CLUSTER", "SET-CONFIG-EPOCH", number + 1)
+        for number, server in enumerate(self.primaries):
+            server.call("CLUSTER", "ADDSLOTSRANGE", SLOTS * number // shards, SLOTS * (number + 1) // shards - 1)
+        for number, server in enumerate(servers):
+            for other in servers[:number]:
+                server.call("CLUSTER", "MEET", "127.0.0.1", other.port, self._bus_ports[other])
+        for primary, replica in zip(self.primaries, self.replicas, strict=False):
+            name = primary.call("CLUSTER", "MYID")
+            wait_for(lambda name=name, replica=replica: name in replica.call("CLUSTER", "NODES"), "servers to meet")
+            replica.call("CLUSTER", "REPLICATE", name)
+        self.settle()
+        return self
+
+    def settle(self):
+        """Wait until all servers agree on the roles and slots, and the replicas are synchronized."""
+
+        def agree():
+            maps = {repr(sorted(each[:2] + each[2][:2] for each in one.call("CLUSTER", "SLOTS"))) for one in servers}
+            return (
+                len(maps) == 1
+                and all(each.info("CLUSTER", "INFO")["cluster_state"] == "ok" for each in servers)
+                and all(each.call("CLUSTER", "NODES").count(b"slave ") == len(self.replicas) for each in servers)
+                and all(each.info().get("master_link_status") == "up" for each in self.replicas)
+            )
+
+        def settled():
+            try:
+                return agree()
+            except ReplyError as error:
+                if not str(error).startswith("LOADING"):  # a replica is loading its copy of the data
+                    raise
+                return False
+
+        servers = self.servers
+        wait_for(settled, "the cluster to settle")
+
+    def close(self):
+        for server in self.servers:
+            server.close()
+
+    def shard_of(self, slot):
+        """Return the number of the shard that serves ``slot``."""
+        ranges = self.primaries[0].call("CLUSTER", "SLOTS")
+        (port,) = [primary[1] for first, last, primary, *_ in ranges if first <= slot <= last]
+        return [each.port for each in self.primaries].index(port)
+
+    def cut_off_replica(self, shard):
+        """Stop a shard's replication, so that a failover loses the writes from now on."""
+        self.replicas[shard].call("CONFIG", "SET", "masterauth", "wrong")
+        self.primaries[shard].call("CLIENT", "KILL", "TYPE", "replica")
+
+    def fail_over(self, shard, hang=False):
+        """Kill or suspend a shard's primary until its replica has taken over, and bring it back as the new replica."""
+        old, new = self.primaries[shard], self.replicas[shard]
+        if hang:
+            old.send(signal.SIGSTOP)
+        else:
+            old.end(signal.SIGKILL)
+        wait_for(lambda: new.info()["role"] == "master", "the replica to take over")
+        new.call("CONFIG", "SET", "masterauth", "")
+        self.primaries[shard], self.replicas[shard] = new, old
+        if hang:
+            # Give the new primary time to accept writes, so that the old one wakes up to a diverged history.
+            offset = int(new.info()["master_repl_offset"])
+            wait_for(lambda: int(new.info()["master_repl_offset"]) > offset + 20_000, "writes to the new primary")
+            old.send(signal.SIGCONT)
+        else:
+            old.start()
+        self.settle()
+
+    def reshard(self, source, target, slots):
+        """Move the lowest ``slots`` slots of one shard to another with the server's own tool."""
+        server = self.primaries[source]
+        names = [self.primaries[each].call("CLUSTER", "MYID").decode() for each in (source, target)]
+        tool = Path(server.program).with_name("valkey-cli" if self._valkey else "redis-cli")
+        done = subprocess.run(
+            [tool, "--cluster", "reshard", f"127.0.0.1:{server.port}", "--cluster-from", names[0], "--cluster-to",
+             names[1], "--cluster-slots", str(slots), "--cluster-yes"],
+            capture_output=True, text=True, timeout=10 * WAIT_S,
+        )  # fmt: skip
+        assert done.returncode == 0, done.stdout[-2000:] + done.stderr
+        self.settle()
+
+
+class Migration:
+    """The migration of one slot to the next shard, one step at a time. Creating it starts the migration."""
+
+    def __init__(self, cluster, slot):
+        shard = cluster.shard_of(slot)
+        self.slot = slot
+        self.source, self.target = cluster.primaries[shard], cluster.primaries[(shard + 1) % len(cluster.primaries)]
+        self._cluster = cluster
+        self.target.call("CLUSTER", "SETSLOT", slot, "IMPORTING", self.source.call("CLUSTER", "MYID"))
+        self.source.call("CLUSTER", "SETSLOT", slot, "MIGRATING", self.target.call("CLUSTER", "MYID"))
+
+    def move_keys(self, count):
+        if keys := self.source.call("CLUSTER", "GETKEYSINSLOT", self.slot, count):
+            self.source.call("MIGRATE", "127.0.0.1", self.target.port, "", 0, 60_000, "KEYS", *keys)
+
+    def finish(self):
+        self.move_keys(1_000_000)
+        for server in (self.target, self.source):
+            server.call("CLUSTER", "SETSLOT", self.slot, "NODE", self.target.call("CLUSTER", "MYID"))
+        self._cluster.settle()
