@@ -51,6 +51,14 @@ class GapFillTests(Case):
         self.assertEqual(self.ann.welcome[1:], (1, 0))
         self.receive(self.ann.got)
 
+    def send_during_rebuild(self, payload):
+        slot = self.all.slots.nodes[1].slots.of("default", "disk.a")
+        slot.view.reject("is damaged")
+        self.all.until(lambda: not slot.group.leading)
+        self.send(payload)
+        self.all.until(lambda: not slot.view.damage)
+        self.all.run(0.5)
+
     def test_node_dies(self):
         self.listen("disk/a")
         self.send(b"1")
@@ -88,16 +96,19 @@ class GapFillTests(Case):
         self.ann.lose()
         self.send(b"1")
         self.all.run(0.1)
-        view = self.all.slots.nodes[1].slots.of("default", "disk.a").view
-        view.reject("is damaged")
-        self.all.until(lambda: not self.all.slots.nodes[1].slots.of("default", "disk.a").group.leading)
-        self.send(b"2")
-        self.all.until(lambda: not view.damage)
-        self.all.run(0.5)
+        self.send_during_rebuild(b"2")
         self.reconnect(1)
         self.send(b"3")
         self.receive(self.said(self.ann))
         self.assertEqual(self.delivered, [b"1", b"2", b"3"])
+
+    def test_first_publication_arrives_during_a_rebuild(self):
+        self.send(b"old")
+        self.listen("disk/a")
+        self.ann.lose()
+        self.send_during_rebuild(b"1")
+        self.reconnect(1)
+        self.assertEqual(self.delivered, [b"1"])
 
     def test_continuous_traffic_during_a_partition(self):
         """The isolated node sends nothing that the adopting node will send again."""
