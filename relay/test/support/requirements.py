@@ -2,7 +2,7 @@
 
 A test, or a helper that starts a program, calls ``require``, which skips the test if something is missing::
 
-    server = require("nats-server")
+    server = require("mosquitto")
 
 ``bin/test`` lists the skipped tests by reason when it ends. Run as a script, this module prints the Debian packages
 that are missing, which is how ``.ci/run`` knows what to install. That happens before there is a virtual environment,
@@ -151,13 +151,11 @@ REQUIREMENTS = {
     "chromedriver": _program("chromedriver", "chromium-driver", after=("chromium",)),
     # Brokers and service registries.
     "redis-server": _program("redis-server", "redis-server", label="Redis"),
-    "nats-server": _program("nats-server", "nats-server", label="NATS"),
     "mosquitto": _program("mosquitto", "mosquitto", "mosquitto_passwd", label="Mosquitto"),
-    "rabbitmq-server": _file("RabbitMQ", "/usr/lib/rabbitmq/bin/rabbitmq-server", "rabbitmq-server"),
     "mvn": _program("mvn", "maven", label="Maven, to download Kafka", after=("java",)),
     "etcd": _program("etcd", "etcd-server"),
     "zookeeper": _file("ZooKeeper", "/usr/share/java/zookeeper.jar", "libzookeeper-java", after=("java",)),
-    "micromamba": _program("micromamba", "", label="micromamba, to download Consul", hint="see mamba.readthedocs.io"),
+    "micromamba": _program("micromamba", "", label="micromamba, to download servers", hint="see mamba.readthedocs.io"),
     # Reverse proxies.
     "caddy": _program("caddy", "caddy", label="Caddy"),
     "haproxy": _program("haproxy", "haproxy", label="HAProxy"),

@@ -1,6 +1,7 @@
 """Runs real Kafka, NATS, RabbitMQ and Mosquitto brokers on free loopback ports. All calls block.
 
-Maven downloads Kafka's jars once into the user's cache. The other brokers come from Debian packages.
+Mosquitto comes from Debian, whose versions of the others are too old. On first use, Maven downloads Kafka, micromamba
+downloads RabbitMQ, and Go builds the NATS version that the benchmarks use.
 """
 
 from __future__ import annotations
@@ -10,12 +11,15 @@ import fcntl
 import os
 import socket
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar, Final, Self
 
 from relay.bench.certificates import make_certificate
+from relay.bench.load import NATS_VERSION, go_program
 from relay.bench.ports import free_port
 from relay.test.support.requirements import require
+from relay.test.support.servers.conda import conda_prefix
 from relay.test.support.servers.server_process import ServerProcess
 
 START_S: Final = 400.0
@@ -23,7 +27,8 @@ START_S: Final = 400.0
 USER: Final = "guest"
 PASSWORD: Final = "guest"
 """RabbitMQ's default credentials."""
-KAFKA: Final = "3.9.1"
+RABBITMQ: Final = "rabbitmq-server=4.2.5"
+KAFKA: Final = "4.1.0"
 POM: Final = f"""<project xmlns="http://maven.apache.org/POM/4.0.0"><modelVersion>4.0.0</modelVersion>
 <groupId>relay</groupId><artifactId>kafka</artifactId><version>1</version><dependencies>
 <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>{KAFKA}</version></dependency>
@@ -84,15 +89,20 @@ class BrokerProcess(ServerProcess):
 
 
 class NatsProcess(BrokerProcess):
-    """A NATS server with JetStream."""
+    """A NATS server with JetStream. ``more``, if given, replaces the default TLS settings and users."""
 
     kind = "nats"
-    requirement = "nats-server"
+    requirement = "go"
+
+    def __init__(self, more: str = "") -> None:
+        super().__init__(more)
+        self._monitor, self.secure_port = self.secure_port, self.port
 
     def command(self) -> list[str]:
-        self.secure_port = self.port
         text = f"""listen: "127.0.0.1:{self.port}"
-            jetstream {{store_dir: "{self.folder}", max_file_store: 1G}}
+            http: "127.0.0.1:{self._monitor}"
+            jetstream {{store_dir: "{self.folder}", max_file_store: 1G}}"""
+        access = f"""
             tls {{cert_file: "{self.certificate}", key_file: "{self.key}", timeout: 60}}
             allow_non_tls: true
             no_auth_user: anybody
@@ -100,7 +110,16 @@ class NatsProcess(BrokerProcess):
                 {{user: anybody, password: unknown, permissions: {{publish: {{deny: "denied.>"}}}}}},
                 {{user: {USER}, password: {PASSWORD}}}
             ]}}"""
-        return [self.program, "-c", self._file("nats.conf", text)]
+        with _locked_cache("nats"):  # the build takes a minute, so only one process should do it
+            program = go_program("github.com/nats-io/nats-server/v2", NATS_VERSION)
+        return [str(program), "-c", self._file("nats.conf", text if self.more else text + access)]
+
+    def _answers(self) -> bool:
+        """Ask the monitoring port, which also knows whether JetStream has recovered its streams."""
+        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self._monitor), 5) as connection:
+            connection.sendall(b"GET /healthz HTTP/1.0\r\n\r\n")
+            return b" 200 " in connection.recv(100)
+        return False
 
 
 class MosquittoProcess(BrokerProcess):
@@ -128,21 +147,32 @@ class RabbitProcess(BrokerProcess):
     """A RabbitMQ broker with a private Erlang port mapper, so that no daemon is left running."""
 
     kind = "rabbitmq"
-    requirement = "rabbitmq-server"
+    requirement = "micromamba"
     greeting = b"AMQP\x00\x00\x09\x01"
 
     def __init__(self, more: str = "") -> None:
         super().__init__(more)
         self._mapper_port, self._nodes_port = free_port(), free_port()
         self._mapper: subprocess.Popen[bytes] | None = None
+        self._prefix = conda_prefix(RABBITMQ)
+
+    def evaluate(self, expression: str) -> str:
+        """Evaluate an Erlang expression in the broker. This takes milliseconds, and ``rabbitmqctl`` takes seconds."""
+        cookie = (self.folder / ".erlang.cookie").read_text().strip()
+        program = self._prefix / "lib" / "erlang" / "bin" / "erl_call"
+        command = [str(program), "-address", f"127.0.0.1:{self._nodes_port}", "-c", cookie, "-e"]
+        answer = subprocess.run(command, input=f"{expression}.\n", capture_output=True, text=True, check=True).stdout
+        assert answer.startswith("{ok,"), answer
+        return answer
 
     def command(self) -> list[str]:
         if self._mapper is None:
-            self._mapper = self._run(["epmd", "-port", str(self._mapper_port), "-address", "127.0.0.1"])
+            epmd = str(self._prefix / "bin" / "epmd")
+            self._mapper = self._run([epmd, "-port", str(self._mapper_port), "-address", "127.0.0.1"])
         lines = (
             f"listeners.tcp.1 = 127.0.0.1:{self.port}", f"listeners.ssl.1 = 127.0.0.1:{self.secure_port}",
             f"ssl_options.certfile = {self.certificate}", f"ssl_options.keyfile = {self.key}",
-            "distribution.listener.interface = 127.0.0.1",
+            "distribution.listener.interface = 127.0.0.1", "max_message_size = 1045000",
         )  # fmt: skip
         text = "\n".join(lines)
         folder = self.folder
@@ -155,8 +185,10 @@ class RabbitProcess(BrokerProcess):
         }  # fmt: skip
         return [
             "env", f"HOME={folder}", f"ERL_EPMD_PORT={self._mapper_port}", "ERL_EPMD_ADDRESS=127.0.0.1",
+            f"PATH={self._prefix / 'bin'}{os.pathsep}{os.environ['PATH']}",
             "RUNNING_UNDER_SYSTEMD=true",  # makes the script exec the server, so signals reach it
-            *(f"RABBITMQ_{name}={value}" for name, value in settings.items()), self.program,
+            *(f"RABBITMQ_{name}={value}" for name, value in settings.items()),
+            str(self._prefix / "lib" / "rabbitmq" / "sbin" / "rabbitmq-server"),
         ]  # fmt: skip
 
     def close(self) -> None:
@@ -191,6 +223,7 @@ class KafkaProcess(BrokerProcess):
             "listeners": f"{listeners},CONTROLLER://{controller}",
             "advertised.listeners": listeners, "controller.listener.names": "CONTROLLER",
             "log.dirs": self.folder / "data", "auto.create.topics.enable": "false", "log.cleaner.enable": "false",
+            "group.consumer.heartbeat.interval.ms": 500, "group.consumer.min.heartbeat.interval.ms": 500,
             "offsets.topic.replication.factor": 1, "offsets.topic.num.partitions": 1,
             "transaction.state.log.replication.factor": 1, "transaction.state.log.min.isr": 1,
             "transaction.state.log.num.partitions": 1, "group.initial.rebalance.delay.ms": 0,
@@ -214,11 +247,18 @@ class KafkaProcess(BrokerProcess):
 BROKERS: Final = {each.kind: each for each in (KafkaProcess, NatsProcess, RabbitProcess, MosquittoProcess)}
 
 
-def _kafka_jars() -> Path:
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "relay-tests", f"kafka-{KAFKA}")
+@contextlib.contextmanager
+def _locked_cache(name: str) -> Iterator[Path]:
+    """Lock a directory in the user's cache against other processes for the duration of a ``with`` block."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "relay-tests", name)
     cache.mkdir(parents=True, exist_ok=True)
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
+        yield cache
+
+
+def _kafka_jars() -> Path:
+    with _locked_cache(f"kafka-{KAFKA}") as cache:
         if not (cache / "jars").exists():
             (cache / "pom.xml").write_text(POM)
             goal = "org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies"

@@ -6,7 +6,6 @@ etcd and ZooKeeper come from Debian, and Consul from conda-forge.
 from __future__ import annotations
 
 import base64
-import fcntl
 import json
 import shutil
 import socket
@@ -18,8 +17,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from relay.bench.ports import free_port
-from relay.test.interop.run import BENCH
 from relay.test.support.requirements import require
+from relay.test.support.servers.conda import conda_prefix
 
 START_S: Final = 120.0
 CONSUL: Final = "consul=1.7.3"
@@ -119,8 +118,9 @@ class ConsulServer(Server):
     def command(self, data: Path) -> list[str]:
         ports = f"http={self.port} serf_lan={self.second} server={self.third} serf_wan=-1 dns=-1 grpc=-1"
         return [
-            str(consul()), "agent", "-dev", "-bind=127.0.0.1", "-node=test", "-log-level=warn",
-            f"-hcl=ports {{ {ports} }}", "-hcl=disable_update_check=true", "-hcl=connect { enabled=false }",
+            str(conda_prefix(CONSUL) / "bin" / "consul"), "agent", "-dev", "-bind=127.0.0.1", "-node=test",
+            "-log-level=warn", f"-hcl=ports {{ {ports} }}", "-hcl=disable_update_check=true",
+            "-hcl=connect { enabled=false }",
         ]  # fmt: skip
 
     def answers(self) -> bool:
@@ -153,18 +153,3 @@ class ZooKeeperServer(Server):
         with socket.create_connection(("127.0.0.1", self.port), 5) as connection:
             connection.sendall(b"srvr")
             return b"Zookeeper version" in connection.recv(100)
-
-
-def consul() -> Path:
-    """Return the path of Consul, downloading it on first use. Other processes wait for the download."""
-    folder = BENCH / ".build" / "conda"
-    folder.mkdir(parents=True, exist_ok=True)
-    place = folder / CONSUL.replace("=", "-")
-    with (folder / "consul.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (place / "done").exists():
-            shutil.rmtree(place, ignore_errors=True)
-            create = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(place), "--channel", "conda-forge"]
-            subprocess.run([*create, CONSUL], check=True, capture_output=True)
-            (place / "done").touch()
-    return place / "bin" / "consul"
