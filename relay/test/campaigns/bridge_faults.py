@@ -1,7 +1,7 @@
 """Stops, kills and restarts shared servers under load, and checks that acknowledged messages are stored once.
 
     python -m relay.test.campaigns.bridge_faults [--rounds 20] [--engine NAME] [--how killed,stopped,restarted]
-        [--seed 1] [--json]
+        [--seed 1] [--jobs N] [--json]
 
 With the ``redis`` engine, two unclustered nodes share one Redis. Clients on both nodes subscribe and publish
 continuously to a channel whose history is in Redis. A publication with an unknown outcome is retried with the same
@@ -18,8 +18,8 @@ Redis runs with ``appendfsync always``. With its defaults, it may lose the last 
 
 The ``kafka``, ``nats``, ``rabbitmq``, ``mqtt`` and ``redis-bus`` engines have one row for each route in
 ``relay.test.campaigns.broker_faults``. The counts refer to what reaches the end of the route, and order is judged by
-each message's first arrival. ``allowed`` lists the anomalies that docs/integrations/brokers.md permits. The engines run
-concurrently.
+each message's first arrival. ``allowed`` lists the anomalies that docs/integrations/brokers.md permits. Each round is
+reported on standard error.
 """
 
 from __future__ import annotations
@@ -27,12 +27,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import logging
+import os
 import random
 import signal
 import statistics
 import sys
 import time
-import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -46,6 +47,8 @@ from relay.test.campaigns.broker_faults import one_round, scene, ways
 from relay.test.support.servers.broker_process import BrokerProcess
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess, sharing
+
+log = logging.getLogger("bridge_faults")
 
 HOLD_S: Final = 1.0
 LOADED: Final = 100
@@ -249,6 +252,9 @@ def broker_campaign(
             for way, (figures, seconds) in zip(found, outcomes, strict=True):
                 rows.setdefault((way.name, name), Counter()).update({**figures, "sessions lost": lost})
                 back.setdefault((way.name, name), []).append(seconds * 1000)
+            found_wrong = [f"{way.name}: {row[each]} {each}" for way, (row, _) in zip(found, outcomes, strict=True)
+                           for each in WRONG if row[each]]  # fmt: skip
+            log.info("%s: round %d of %d, %s. %s", kind, number + 1, rounds, name, "; ".join(found_wrong))
         for client in clients:
             await client.close()
         return [each.name for each in found]
@@ -278,10 +284,11 @@ def redis_campaign(rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
 
 
 ENGINES: Final[dict[str, Callable[[int, Sequence[str], int], list[dict[str, Any]]]]] = {
+    **{kind: partial(broker_campaign, kind) for kind in ("kafka", "rabbitmq", "nats", "mqtt")},
     "redis": redis_campaign,
     "redis-bus": partial(broker_campaign, "redis"),
-    **{kind: partial(broker_campaign, kind) for kind in ("kafka", "nats", "rabbitmq", "mqtt")},
 }
+"""The slowest engines come first, so that they start first."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -293,18 +300,28 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--engine", choices=[*ENGINES], action="append", help="default: all")
     parser.add_argument("--how", default=",".join(FAULTS), help="faults, with commas")
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count() or 1, help="engines to run at a time; default: one for each core"
+    )
     parser.add_argument("--json", action="store_true")
     given = parser.parse_args(arguments)
     how = given.how.split(",")
     if unknown := set(how) - set(FAULTS):
         parser.error(f"--how: {', '.join(sorted(unknown))} is none of {', '.join(FAULTS)}")
-    with ThreadPoolExecutor(len(ENGINES)) as pool:
-        running = {name: pool.submit(ENGINES[name], given.rounds, how, given.seed) for name in given.engine or ENGINES}
-    failed = {name: error for name, each in running.items() if (error := each.exception()) is not None}
-    for name, error in failed.items():
-        print(f"{name} did not get through its rounds:", *traceback.format_exception(error), file=sys.stderr)
-    rows = [row for name, each in running.items() if name not in failed for row in each.result()]
-    ok = is_ok(rows) and not failed
+    log.addHandler(logging.StreamHandler())
+    log.setLevel(logging.INFO)
+
+    def run(name: str) -> list[dict[str, Any]] | None:
+        try:
+            return ENGINES[name](given.rounds, how, given.seed)
+        except Exception:
+            log.exception("%s did not get through its rounds", name)
+            return None
+
+    with ThreadPoolExecutor(given.jobs) as pool:
+        results = list(pool.map(run, given.engine or ENGINES))
+    rows = [row for each in results for row in each or ()]
+    ok = is_ok(rows) and None not in results
     if given.json:
         print(json.dumps(rows))
     elif rows:

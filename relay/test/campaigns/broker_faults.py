@@ -74,9 +74,8 @@ class Way:
         """Until something arrives that is acknowledged from now on; when that was."""
         end, since = time.monotonic() + WAIT_S, len(self.acknowledged) + BATCH
         while True:
-            with contextlib.suppress(Away):
-                if not set(self.acknowledged[since:]).isdisjoint(await self._came()):
-                    return time.monotonic()
+            if not set(self.acknowledged[since:]).isdisjoint(await self._came()):
+                return time.monotonic()
             assert time.monotonic() < end, f"nothing passes on the way {self.name}"
             await asyncio.sleep(0.1)
 
@@ -109,9 +108,12 @@ async def ways(clients: Sequence[Client], outside: Outside | None) -> list[Way]:
 
     found = []
     if outside is not None:
+        arrived: dict[str, list[str]] = {}
 
         async def read(topic: str) -> list[str]:
-            return [each.value.decode() for each in await asyncio.to_thread(outside.taken, topic)]
+            with contextlib.suppress(Away):  # what was read before is still valid
+                arrived[topic] = [each.value.decode() for each in await asyncio.to_thread(outside.taken, topic)]
+            return arrived.get(topic, [])
 
         def write(texts: list[str]) -> Awaitable[None]:
             return asyncio.to_thread(outside.put, "in", [Sent(each.encode(), "k", id=each) for each in texts])
