@@ -20,6 +20,9 @@ class BrokerTls(Section, frozen=True, kw_only=True):
     ca: Annotated[str, Meta(description="PEM file with the trusted CA certificates; empty: the system's")] = ""
     certificate: Annotated[str, Meta(description="PEM file with relay's own certificate; empty: none")] = ""
     key: Annotated[str, Meta(description="PEM file with the key of `certificate`")] = ""
+    first: Annotated[
+        bool, Meta(description="NATS: start TLS before the server's greeting, for a server with `handshake_first`")
+    ] = False
 
 
 class Broker(Section, frozen=True, kw_only=True):
@@ -33,6 +36,9 @@ class Broker(Section, frozen=True, kw_only=True):
     ] = "relay"
     username: Annotated[str, Meta(description="user name; empty: none, for RabbitMQ `guest`")] = ""
     password: Annotated[Secret, Meta(description="password; for NATS without `username`, the token")] = ""
+    credentials: Annotated[
+        str, Meta(description="NATS: credentials file (`.creds`), or file with an NKey seed; empty: none")
+    ] = ""
     tls: Annotated[BrokerTls | None, Meta(description="TLS; without this section, nothing is encrypted")] = None
     virtual_host: Annotated[Text, Meta(description="RabbitMQ: the virtual host")] = "/"
     options: Annotated[
@@ -92,6 +98,10 @@ class Source(Route, frozen=True, kw_only=True):
     start: Annotated[
         Literal["earliest", "latest"], Meta(description="Kafka, JetStream: where a new source starts reading")
     ] = "earliest"
+    queue_type: Annotated[
+        Literal["default", "classic", "quorum"],
+        Meta(description="RabbitMQ: type of the queue that is created for an `exchange`; `quorum` is replicated"),
+    ] = "default"
     own: Annotated[bool, Meta(description="also consume messages written by sinks of the same `group`")] = False
 
 

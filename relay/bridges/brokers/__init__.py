@@ -9,5 +9,5 @@
 
 Each broker has a module (``kafka``, ``nats``, ``rabbitmq``, ``mqtt``, ``redis``) with whichever of ``Reader``,
 ``Writer`` and ``Bus`` it supports; see ``interfaces``. Each of those objects is one connection and never retries.
-Timeouts, backoff and reconnection are in ``reconnect``.
+Timeouts, backoff and reconnection are in ``reconnect``, and the search for the record at fault in ``batches``.
 """

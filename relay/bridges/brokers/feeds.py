@@ -24,10 +24,7 @@ if TYPE_CHECKING:
     from relay.core.queues.queues import Queues
 
 LEASE_TIMEOUTS: Final = 5
-"""How long a queue message is leased, as a multiple of the broker timeout.
-
-The lease must outlast four writes: the previous batch, the message's own batch, and the dead letters of each.
-"""
+"""How long a queue message is leased, as a multiple of the broker timeout. Leases are renewed during a slow write."""
 _decode: Final = msgspec.msgpack.Decoder(BrokerRecord).decode
 
 
@@ -77,6 +74,9 @@ class OutboxFeed:
             self.outbox.finished(group, entries, why)
         if group.entries:
             self.outbox.failed(group, refused=True)
+
+    def renew(self) -> None:
+        """Do nothing, since an outbox has no leases."""
 
     def interrupt(self) -> None:
         """Return the in-flight batch to the outbox."""
@@ -140,6 +140,11 @@ class QueueFeed:
                 else:
                     self._counts.dropped["refused"] += 1
                     consumer.nack(delivery.number, dead=True, reason=refusal.why)
+
+    def renew(self) -> None:
+        """Restart the leases of all unsettled messages."""
+        if (consumer := self._present()) is not None:
+            consumer.queue.renew(consumer)
 
     def interrupt(self) -> None:
         """Stop consuming and release all unsettled messages."""

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import attrs
 import msgspec
-from zope.interface import Interface
+from zope.interface import Attribute, Interface
 
 from relay.config.addresses import host_and_port
 from relay.config.bridges import Broker
@@ -23,6 +23,9 @@ ORIGIN: Final = "relay-origin"
 ID: Final = "relay-id"
 """The header that carries a record's ID, which stays the same across retries."""
 CONTENT_TYPE: Final = "content-type"
+
+Binding = tuple[str, str]
+"""The ``exchange`` and ``topic`` of a source."""
 
 
 class BrokerError(Exception):
@@ -50,10 +53,18 @@ class BrokerRecord(msgspec.Struct, array_like=True):
 
 @attrs.frozen
 class RecordRejection:
-    """The broker's rejection of a record. ``final`` means that no retry or operator action can help."""
+    """The broker's rejection of a record.
+
+    Attributes:
+        final: No retry or operator action can help.
+        collective: The fault may lie with another record of the same write, unless this was the only one.
+        maybe_stored: The broker may have stored the record nevertheless.
+    """
 
     why: str
     final: bool = False
+    collective: bool = False
+    maybe_stored: bool = False
 
 
 @attrs.frozen
@@ -65,6 +76,7 @@ class ConnectionParams:
         node: An ID that is unique to this node and stable across restarts.
         several: Whether other nodes run the same routes.
         attempt: The number of earlier connection attempts.
+        former: What a source subscribed to before its configuration changed.
     """
 
     reactor: Any
@@ -73,6 +85,7 @@ class ConnectionParams:
     node: str
     several: bool = False
     attempt: int = 0
+    former: tuple[Binding, ...] = ()
 
     @property
     def shared_name(self) -> str:
@@ -104,18 +117,20 @@ class IReader(IBrokerConnection):
     """Reads records from a broker. Constructed as ``Reader(site, source)``.
 
     If the broker stores messages, records that were read but not passed to ``done`` are redelivered to this node or
-    another.
+    another. Until the connection closes, the reader keeps the broker from redelivering them, as far as it can.
     """
 
     def read() -> Awaitable[list[BrokerRecord]]:
         """Return up to ``batch_max`` records, or an empty list after ``IDLE_S``."""
 
     def done(records: Sequence[BrokerRecord]) -> Awaitable[None]:
-        """Acknowledge all records from the last ``read``."""
+        """Acknowledge some records, in any order. All must be acknowledged before the next ``read``."""
 
 
 class IWriter(IBrokerConnection):
     """Writes records to a broker, in order per topic and key. Constructed as ``Writer(site, route)``."""
+
+    blocked: str = Attribute('Why the broker has asked publishers to wait, or "". Writes do not time out meanwhile.')
 
     def write(records: Sequence[BrokerRecord]) -> Awaitable[list[RecordRejection | None]]:
         """Write records and return a result for each: None if it was confirmed, or else its rejection.
@@ -150,19 +165,23 @@ class BrokerType:
         extra: The package extra that installs it.
         separator: The separator between segments of a topic.
         forbidden: Characters that may not appear in a topic.
+        exclusive: Whether only one node at a time may run a source.
+        keeps_topics: Whether the broker keeps a source's subscriptions until they are removed.
     """
 
     needs: str
     extra: str
     separator: str = "."
     forbidden: str = ""
+    exclusive: bool = False
+    keeps_topics: bool = False
 
 
 KINDS: Final = {
     "kafka": BrokerType("confluent_kafka", "kafka"),
     "nats": BrokerType("twisted", "", ".", " *>"),
-    "rabbitmq": BrokerType("pika", "rabbitmq"),
-    "mqtt": BrokerType("paho", "mqtt-bridge", "/", "+#"),
+    "rabbitmq": BrokerType("pika", "rabbitmq", keeps_topics=True),
+    "mqtt": BrokerType("paho", "mqtt-bridge", "/", "+#", exclusive=True, keeps_topics=True),
     "redis": BrokerType("txredisapi", "redis"),
 }
 

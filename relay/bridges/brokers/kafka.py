@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from confluent_kafka import OFFSET_END, Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
+from twisted.internet.task import LoopingCall
 from zope.interface import implementer
 
+from relay.bridges.brokers.batches import OrderedAcks
 from relay.bridges.brokers.endpoints import WorkerThread
 from relay.bridges.brokers.interfaces import (
     ALL,
+    IDLE_S,
     BrokerError,
     BrokerRecord,
     ConnectionParams,
@@ -24,6 +27,7 @@ from relay.bridges.brokers.interfaces import (
     IWriter,
     RecordRejection,
 )
+from relay.bridges.brokers.reconnect import repeat
 from relay.config.bridges import Route, Sink, Source
 from relay.util.backoff import Backoff
 
@@ -34,18 +38,26 @@ POLL_S: Final = 0.2
 SESSION_MS_MIN: Final = 6000
 """The shortest session timeout that brokers accept."""
 BUS_RETENTION_MS: Final = 600_000
-PERMANENT_ERRORS: Final = frozenset(
-    (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.TOPIC_EXCEPTION, KafkaError.INVALID_RECORD)
+BATCH_BYTES: Final = 900_000
+"""The most that is handed to librdkafka at once. It is below the size at which librdkafka starts a second batch."""
+RECORD_OVERHEAD_BYTES: Final = 40
+PERMANENT_ERRORS: Final = frozenset((KafkaError.TOPIC_EXCEPTION, KafkaError._INVALID_ARG))
+BATCH_ERRORS: Final = frozenset(
+    (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE, KafkaError.INVALID_RECORD)
 )
+"""Errors that the broker reports for a whole record batch. They are permanent for a record that was sent alone."""
 TEMPORARY_ERRORS: Final = frozenset(
     (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 )
-"""Errors that affect a single topic. An error that is not here or in ``PERMANENT_ERRORS`` is a connection failure."""
+"""Errors that affect a single topic."""
+REJECTIONS: Final = PERMANENT_ERRORS | BATCH_ERRORS | TEMPORARY_ERRORS
+"""Any other error is a connection failure."""
+UNSENT: Final = RecordRejection("another record of its batch was rejected", collective=True)
 LOST: Final = frozenset((KafkaError._ALL_BROKERS_DOWN, KafkaError._AUTHENTICATION, KafkaError._SSL, KafkaError._FATAL))
 REBALANCED: Final = frozenset(
     (
         KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION, KafkaError.UNKNOWN_MEMBER_ID,
-        KafkaError._ASSIGNMENT_LOST,
+        KafkaError._ASSIGNMENT_LOST, KafkaError.STALE_MEMBER_EPOCH,
     )
 )  # fmt: skip
 
@@ -136,9 +148,9 @@ def _end(producer: Any) -> None:
     producer.close()
 
 
-def _batch(consumer: Any, batch_max: int) -> list[Any]:
+def _batch(consumer: Any, batch_max: int, wait_s: float = POLL_S) -> list[Any]:
     """Return the available messages as soon as there is one. ``consume`` alone would wait for a full batch."""
-    first = consumer.poll(POLL_S)
+    first = consumer.poll(wait_s)
     if first is None:
         return []
     messages = [first, *(consumer.consume(batch_max - 1, 0) if batch_max > 1 else ())]
@@ -152,45 +164,99 @@ def _batch(consumer: Any, batch_max: int) -> list[Any]:
 class Reader(_Client):
     """Reads as a member of the consumer group ``GROUP-SOURCE``.
 
-    Rebalancing happens only during a read, so each batch is committed before its partitions are revoked.
+    Kafka expels a member that stops polling. While a batch waits, the reader therefore pauses its partitions and keeps
+    polling, which also lets the group rebalance.
     """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
         super().__init__(site)
         self._config = config
         self._consumer: Any = None
+        self._unacknowledged: OrderedAcks[tuple[str, int, int]] = OrderedAcks()
+        self._read_at = 0.0
+        self._keepalive: LoopingCall | None = None
+        self._paused: set[tuple[str, int]] = set()
+        self._early: list[Any] = []
+        """Messages from partitions that were assigned while a batch waited, before they could be paused."""
 
     async def open(self) -> None:
         await self._call(self._open_there)
+        self._keepalive = repeat(self._params.reactor, IDLE_S, self._keep_alive)
 
     async def read(self) -> list[BrokerRecord]:
-        return await self._call(self._read_there)
+        records = await self._call(self._read_there)
+        self._unacknowledged.add(each.place for each in records)
+        self._read_at = self._params.reactor.seconds()
+        return records
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
-        ends = {(each.topic, each.place[0]): each.place[1] + 1 for each in records}
-        await self._call(partial(self._commit_there, [TopicPartition(*where, end) for where, end in ends.items()]))
+        ready = self._unacknowledged.finish(each.place for each in records)
+        if ends := {(topic, partition): offset + 1 for topic, partition, offset in ready}:
+            await self._call(partial(self._commit_there, ends))
+
+    async def close(self) -> None:
+        if self._keepalive is not None and self._keepalive.running:
+            self._keepalive.stop()
+        await super().close()
+
+    def _keep_alive(self) -> object:
+        waited_s = self._params.reactor.seconds() - self._read_at
+        return self._thread.call(self._poll_paused_there) if self._unacknowledged and waited_s >= IDLE_S else None
 
     def _open_there(self) -> None:
-        session_ms = max(SESSION_MS_MIN, int(self._params.broker.timeout_s * 1000))
+        broker = self._params.broker
         own = {
-            "group.id": self._params.shared_name, "enable.auto.commit": False, "auto.offset.reset": self._config.start,
-            "session.timeout.ms": session_ms, "heartbeat.interval.ms": 1000, "queued.max.messages.kbytes": 16_384,
-            "fetch.queue.backoff.ms": 10,
+            "group.id": self._params.shared_name, "enable.auto.commit": False, "enable.auto.offset.store": False,
+            "auto.offset.reset": self._config.start, "queued.max.messages.kbytes": 16_384, "fetch.queue.backoff.ms": 10,
         }  # fmt: skip
-        self._consumer = Consumer(self._settings(own))
+        if broker.options.get("group.protocol", "").lower() != "consumer":  # with that protocol, the broker sets them
+            session_ms = max(SESSION_MS_MIN, int(broker.timeout_s * 1000))
+            own |= {"session.timeout.ms": session_ms, "heartbeat.interval.ms": 1000}
+        settings = self._settings(own)
+        self._consumer = Consumer(settings)
         self._reach_there(self._consumer)
-        self._consumer.subscribe([self._config.topic])
+        callbacks = {"on_assign": self._pin_start_there} if settings["auto.offset.reset"] == "latest" else {}
+        self._consumer.subscribe([self._config.topic], **callbacks)
+
+    def _pin_start_there(self, consumer: Any, partitions: list[Any]) -> None:
+        """Commit the current end of each partition that has no committed offset.
+
+        Otherwise "latest" would apply again after a restart or a rebalance, and skip what has arrived in the meantime.
+        """
+        timeout_s = self._params.broker.timeout_s
+        fresh = [each for each in consumer.committed(partitions, timeout_s) if each.offset < 0] if partitions else []
+        for each in fresh:
+            offsets = consumer.get_watermark_offsets(each, timeout_s)
+            if offsets is None:
+                raise BrokerError(f"no answer for {timeout_s:g} s")
+            each.offset = offsets[1]
+        if fresh:
+            consumer.commit(offsets=fresh, asynchronous=False)
 
     def _read_there(self) -> list[BrokerRecord]:
-        messages = _batch(self._consumer, self._config.batch_max)
+        if self._paused:
+            self._consumer.resume([TopicPartition(*each) for each in self._paused])
+            self._paused.clear()
+        messages, self._early = self._early or _batch(self._consumer, self._config.batch_max), []
         self.check()
         return [_record(each) for each in messages]
 
-    def _commit_there(self, offsets: list[Any]) -> None:
+    def _poll_paused_there(self) -> None:
         try:
-            self._consumer.commit(offsets=offsets, asynchronous=False)
+            assigned = self._consumer.assignment()
+            self._consumer.pause(assigned)
+            self._paused.update((each.topic, each.partition) for each in assigned)
+            self._early += _batch(self._consumer, 1, 0.0)
+        except (KafkaException, BrokerError) as error:
+            self._error = self._error or str(error)
+
+    def _commit_there(self, ends: dict[tuple[str, int], int]) -> None:
+        """Commit offsets. Those of revoked partitions are left out: their new owner rereads them with the same IDs."""
+        assigned = {(each.topic, each.partition) for each in self._consumer.assignment()}
+        try:
+            if offsets := [TopicPartition(*where, end) for where, end in ends.items() if where in assigned]:
+                self._consumer.commit(offsets=offsets, asynchronous=False)
         except KafkaException as error:
-            # after a rebalance, the new owner rereads them with the same IDs
             if error.args[0].code() not in REBALANCED:
                 raise
 
@@ -200,18 +266,23 @@ class Reader(_Client):
 
 
 def _record(message: Any) -> BrokerRecord:
-    topic, place = message.topic(), (message.partition(), message.offset())
+    topic, partition, offset = place = message.topic(), message.partition(), message.offset()
     try:
         headers = {name: (value or b"").decode("utf-8", "replace") for name, value in message.headers() or ()}
     except (UnicodeDecodeError, SystemError):  # a header name is not UTF-8, and the library then returns none
         headers = {}
     key = (message.key() or b"").decode("utf-8", "backslashreplace")
-    return BrokerRecord(topic, message.value() or b"", key, headers, f"{topic}/{place[0]}/{place[1]}", place=place)
+    return BrokerRecord(topic, message.value() or b"", key, headers, f"{topic}/{partition}/{offset}", place=place)
 
 
 @implementer(IWriter)
 class Writer(_Client):
-    """An idempotent producer with ``acks=all``. It partitions keys in the same way as the Java client."""
+    """An idempotent producer with ``acks=all``. It partitions keys in the same way as the Java client.
+
+    Each partition has at most one record batch in flight, so that no record overtakes a batch that is rejected.
+    """
+
+    blocked = ""
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
         super().__init__(site)
@@ -226,7 +297,8 @@ class Writer(_Client):
 
     def _open_there(self) -> None:
         own: dict[str, Any] = {
-            "acks": "all", "enable.idempotence": True, "partitioner": "murmur2_random", "linger.ms": 5,
+            "acks": "all", "enable.idempotence": True, "partitioner": "murmur2_random",
+            "linger.ms": 500,  # flushing ends the wait; until then, the records must stay in one batch
         }  # fmt: skip
         if self._transactions:
             own["transactional.id"] = self._params.own_name
@@ -247,11 +319,23 @@ class Writer(_Client):
             producer.commit_transaction(timeout_s)
             return refusals
         producer.abort_transaction(timeout_s)
-        taken = [each for each, refusal in zip(records, refusals, strict=True) if refusal is None]
-        again = iter(self._write_there(taken))
-        return [refusal or next(again) for refusal in refusals]
+        if any(each is not None and each.final for each in refusals):
+            # librdkafka skips the sequence numbers of a batch that the broker has rejected, which would fail the
+            # next transaction. A new producer starts a new sequence.
+            self._producer = None
+            _end(producer)
+            self._open_there()
+        return [each or UNSENT for each in refusals]
 
     def _produce_there(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
+        results: list[RecordRejection | None] = []
+        for part in _parts(records):
+            results += self._produce_part_there(part)
+            if any(each is not None and (each.collective or self._transactions) for each in results):
+                break
+        return results + [UNSENT] * (len(records) - len(results))
+
+    def _produce_part_there(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         failed: dict[int, Any] = {}
 
         def told(at: int, error: Any, message: object) -> None:
@@ -269,17 +353,36 @@ class Writer(_Client):
             self.check()
             if self._closed.is_set():
                 raise BrokerError("closed")
-        for why in failed.values():
-            if why.code() not in PERMANENT_ERRORS | TEMPORARY_ERRORS:
-                raise KafkaException(why)
-        return [
-            RecordRejection(failed[at].str(), failed[at].code() in PERMANENT_ERRORS) if at in failed else None
-            for at in range(len(records))
-        ]
+        unexplained = [each for each in failed.values() if each.code() not in REJECTIONS]
+        # After a rejection, librdkafka fails the rest of a transaction with errors of its own.
+        if unexplained and not (self._transactions and len(unexplained) < len(failed)):
+            raise KafkaException(unexplained[0])
+        return [_rejection(failed[at]) if at in failed else None for at in range(len(records))]
 
     def _close_there(self) -> None:
         if self._producer is not None:
             _end(self._producer)
+
+
+def _parts(records: Sequence[BrokerRecord]) -> Iterator[Sequence[BrokerRecord]]:
+    """Split records into runs of at most ``BATCH_BYTES``. A larger record is a run of its own."""
+    start = total = 0
+    for at, each in enumerate(records):
+        text = "".join([each.key, *each.headers, *each.headers.values()])
+        size = len(each.value) + len(text.encode()) + 4 * len(each.headers) + RECORD_OVERHEAD_BYTES
+        if total and total + size > BATCH_BYTES:
+            yield records[start:at]
+            start, total = at, 0
+        total += size
+    if total:
+        yield records[start:]
+
+
+def _rejection(error: Any) -> RecordRejection:
+    code = error.code()
+    if code not in REJECTIONS:
+        return UNSENT
+    return RecordRejection(error.str(), final=code not in TEMPORARY_ERRORS, collective=code in BATCH_ERRORS)
 
 
 @implementer(IBus)

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import re
 import ssl
+import struct
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
+import attrs
 from paho.mqtt.client import Client, MQTTv5
 from paho.mqtt.enums import CallbackAPIVersion
+from paho.mqtt.matcher import MQTTMatcher
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.subscribeoptions import SubscribeOptions
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
+from relay.bridges.brokers.batches import OrderedAcks
 from relay.bridges.brokers.endpoints import WorkerThread
 from relay.bridges.brokers.interfaces import (
     CONTENT_TYPE,
     ID,
+    IDLE_S,
     BrokerError,
     BrokerRecord,
     ConnectionParams,
@@ -26,7 +32,7 @@ from relay.bridges.brokers.interfaces import (
     IWriter,
     RecordRejection,
 )
-from relay.bridges.brokers.reconnect import ReceiveBuffer
+from relay.bridges.brokers.reconnect import ReceiveBuffer, log
 from relay.config.bridges import Route, Source
 
 SESSION_S: Final = 7 * 24 * 3600
@@ -34,8 +40,16 @@ SESSION_S: Final = 7 * 24 * 3600
 PACKET_BYTES_MAX: Final = 1 << 28
 FRAMING_BYTES: Final = 16
 """An upper bound on a packet's size, excluding its topic, properties and payload."""
-PERMANENT_ERRORS: Final = (0x90, 0x99)
-"""The reason codes for an invalid topic and an invalid payload."""
+PERMANENT_ERRORS: Final = (0x81, 0x90, 0x95, 0x99)
+"""The reason codes for a malformed packet, an invalid topic, a packet that is too large and an invalid payload."""
+REJECTIONS: Final = (*PERMANENT_ERRORS, 0x82, 0x87)
+"""The reason codes with which a broker disconnects a client because of one message.
+
+A protocol error (0x82) and a missing permission (0x87) may end with a change in the broker, so the message waits.
+"""
+_MISPLACED_WILDCARD: Final = re.compile(r"[^/][+#]|\+[^/]|#.")
+_SHARED_PREFIX: Final = re.compile(r"^\$(share/[^/]+|queue)/")
+"""The part of a shared subscription that is not matched against topics. ``$queue`` is specific to EMQX."""
 
 
 class _Client(Client):
@@ -43,15 +57,16 @@ class _Client(Client):
 
     def __init__(
         self, name: str, tell: Callable[..., None], connected: Callable[..., None], answered: Callable[..., None],
-        ended: Callable[[str], None], came: Callable[..., None],
+        ended: Callable[..., None], came: Callable[..., None],
     ) -> None:  # fmt: skip
         super().__init__(
             CallbackAPIVersion.VERSION2, name, protocol=MQTTv5, reconnect_on_failure=False, manual_ack=True
         )
-        self.on_connect = lambda _, __, flags, code, said: tell(connected, code, said)
-        self.on_disconnect = lambda _, __, flags, code, said: tell(ended, f"connection lost ({code})")
+        self.on_connect = lambda _, __, flags, code, said: tell(connected, code, said, flags.session_present)
+        self.on_disconnect = lambda _, __, flags, code, said: tell(ended, f"connection lost ({code})", code.value)
         self.on_publish = lambda _, __, number, code, said: tell(answered, number, code)
         self.on_subscribe = lambda _, __, number, codes, said: tell(answered, number, codes[0])
+        self.on_unsubscribe = lambda _, __, number, codes, said: tell(answered, number, codes[0])
         self.on_message = lambda _, __, message: tell(came, message)
 
 
@@ -59,6 +74,7 @@ class _Connection:
     """One connection to an MQTT broker.
 
     ``came`` is called with incoming messages. ``answers`` maps packet IDs to the reason codes that the broker returned.
+    ``resumed`` says whether the broker had a session, and ``reason`` is the code with which it disconnected.
     """
 
     def __init__(
@@ -66,10 +82,13 @@ class _Connection:
         came: Callable[..., None] = lambda message: None,
     ) -> None:  # fmt: skip
         self.error = ""
+        self.reason = 0
+        self.resumed = False
         self.welcome: Any = None
         self.answers: dict[int, Any] = {}
         self._params = site
         self._lost = lost
+        self._closed = False
         self._thread = WorkerThread(site.reactor, f"mqtt {site.name}")
         self._waiting: tuple[Callable[[], bool], Deferred[None]] | None = None
         self.client = _Client(name, site.reactor.callFromThread, self._connected, self._answered, self._end, came)
@@ -103,10 +122,19 @@ class _Connection:
         if self.error:
             raise BrokerError(self.error)
 
-    async def close(self) -> None:
+    async def request(self, send: Callable[[], tuple[object, int | None]]) -> Any:
+        """Send a SUBSCRIBE or UNSUBSCRIBE packet, and return the broker's reason code."""
+        _, number = send()
+        await self.until(lambda: number in self.answers)
+        return self.answers.pop(number or 0)
+
+    async def close(self, properties: Any = None) -> None:
+        """Disconnect, with the given DISCONNECT properties. Later calls do nothing."""
         self._waiting = None
         self._end("closed")
-        await self._thread.call(self._close_there, last=True)
+        if not self._closed:
+            self._closed = True
+            await self._thread.call(partial(self._close_there, properties), last=True)
 
     def _connect_there(self, session: Any, clean: bool) -> None:
         broker = self._params.broker
@@ -118,24 +146,24 @@ class _Connection:
         self.client.connect(*self._params.server, round(broker.timeout_s), clean_start=clean, properties=session)
         self.client.loop_start()
 
-    def _close_there(self) -> None:
-        self.client.disconnect()
+    def _close_there(self, properties: Any) -> None:
+        self.client.disconnect(properties=properties)
         self.client.loop_stop()
 
-    def _connected(self, code: Any, said: Any) -> None:
+    def _connected(self, code: Any, said: Any, resumed: bool) -> None:
         if code.is_failure:
             self._end(f"the broker refused the connection: {code}")
         else:
-            self.welcome = said
+            self.welcome, self.resumed = said, resumed
             self._look()
 
     def _answered(self, number: int, code: Any) -> None:
         self.answers[number] = code
         self._look()
 
-    def _end(self, why: str) -> None:
+    def _end(self, why: str, reason: int = 0) -> None:
         if not self.error:
-            self.error = why
+            self.error, self.reason = why, reason
             self._lost(why)
             self._look()
 
@@ -147,54 +175,123 @@ class _Connection:
 
 @implementer(IReader)
 class Reader:
-    """Subscribes with QoS 1 in a persistent session, using a shared subscription if there are several nodes."""
+    """Subscribes with QoS 1 in a persistent session. Several nodes take turns in one session; see ``exclusive``.
+
+    Messages that do not match the source's topic come from a former subscription, and are acknowledged and skipped.
+    """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
-        self._topic = f"$share/{site.shared_name}/{config.topic}" if site.several else config.topic
-        self._batch_max = config.batch_max
+        self._params = site
+        self._config = config
+        self._wanted = MQTTMatcher()
+        self._wanted[_SHARED_PREFIX.sub("", config.topic)] = True
+        self._has_skipped = False
         self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
-        self._line = _Connection(site, site.own_name, self._arrivals.lost, self._on_message)
+        self._unacknowledged: OrderedAcks[int] = OrderedAcks()
+        name = site.shared_name if site.several else site.own_name
+        self._line = _Connection(site, name, self._arrivals.lost, self._on_message)
 
     async def open(self) -> None:
-        line = self._line
-        session = Properties(PacketTypes.CONNECT)
-        session.SessionExpiryInterval = SESSION_S
-        session.ReceiveMaximum = 2 * self._batch_max
-        await line.open(session)
+        line, topic = self._line, self._config.topic
+        await self._connect()
         options = SubscribeOptions(1, retainAsPublished=True, retainHandling=SubscribeOptions.RETAIN_SEND_IF_NEW_SUB)
         try:
-            line.client.subscribe(self._topic, options=options)
+            code = await line.request(lambda: line.client.subscribe(topic, options=options))
         except ValueError as error:
-            raise BrokerError(f"{self._topic}: {error}") from None
-        await line.until(lambda: bool(line.answers))
-        _, code = line.answers.popitem()
+            raise BrokerError(f"{topic}: {error}") from None
         if code.is_failure:
-            raise BrokerError(f"the broker refused the subscription to {self._topic}: {code}")
+            raise BrokerError(f"the broker refused the subscription to {topic}: {code}")
+        await self._unsubscribe(keep=topic)
 
     async def read(self) -> list[BrokerRecord]:
-        return await self._arrivals.read()
+        clock = self._params.reactor
+        until = clock.seconds() + IDLE_S
+        while True:
+            records = await self._arrivals.read()
+            self._unacknowledged.add(each.place for each in records if each.place)
+            wanted: list[BrokerRecord] = []
+            skipped: list[BrokerRecord] = []
+            for each in records:
+                (wanted if any(self._wanted.iter_match(each.topic)) else skipped).append(each)
+            if skipped:
+                await self._skip(skipped)
+            if wanted or not skipped or clock.seconds() >= until:
+                return wanted
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
         self._line.check()
-        for each in records:
-            self._line.client.ack(*each.place)
+        for number in self._unacknowledged.finish(each.place for each in records):
+            self._line.client.ack(number, 1)
 
     async def close(self) -> None:
         await self._line.close()
+
+    async def _connect(self) -> None:
+        session = Properties(PacketTypes.CONNECT)
+        session.SessionExpiryInterval = SESSION_S
+        session.ReceiveMaximum = 2 * self._config.batch_max
+        await self._line.open(session)
+
+    async def _unsubscribe(self, keep: str = "") -> None:
+        """Remove every subscription that this source may have made in the session, except ``keep``."""
+        site, line = self._params, self._line
+        topics = [self._config.topic, *(topic for _, topic in site.former if topic)]
+        if not site.several:  # earlier versions of relay shared a subscription between the nodes' own sessions
+            topics += [f"$share/{site.shared_name}/{each}" for each in topics]
+        for topic in topics if line.resumed else ():
+            # Most no longer exist, so the result does not matter. An invalid one would end the connection.
+            if topic != keep and not _MISPLACED_WILDCARD.search(topic):
+                await line.request(partial(line.client.unsubscribe, topic))
+
+    async def _skip(self, records: Sequence[BrokerRecord]) -> None:
+        if not self._has_skipped:
+            self._has_skipped = True
+            log.warn(
+                "mqtt source {name}: skipping messages from a former subscription, such as one to {topic!r}",
+                name=self._config.name, topic=records[0].topic,
+            )  # fmt: skip
+        await self.done(records)
 
     def _on_message(self, message: Any) -> None:
         headers = dict(getattr(message.properties, "UserProperty", ()))
         if hasattr(message.properties, "ContentType"):
             headers[CONTENT_TYPE] = message.properties.ContentType
-        id_, place = headers.get(ID, ""), (message.mid, message.qos)
+        id_, place = headers.get(ID, ""), message.mid if message.qos else 0
         self._arrivals.add(BrokerRecord(message.topic, message.payload, "", headers, id_, message.retain, place))
+
+
+class FormerSession(Reader):
+    """Reads what is left in a node's own session, after the source has moved to the session that all nodes use."""
+
+    def __init__(self, site: ConnectionParams, config: Source) -> None:
+        super().__init__(attrs.evolve(site, several=False), config)
+        self._disconnect = Properties(PacketTypes.DISCONNECT)
+
+    @property
+    def existed(self) -> bool:
+        """Whether the broker had such a session."""
+        return self._line.resumed
+
+    def delete_on_close(self) -> None:
+        """Make the broker delete the session when this connection closes."""
+        self._disconnect.SessionExpiryInterval = 0
+
+    async def open(self) -> None:
+        await self._connect()
+        await self._unsubscribe()
+
+    async def close(self) -> None:
+        await self._line.close(self._disconnect)
 
 
 @implementer(IWriter)
 class Writer:
-    """Publishes records with QoS 1."""
+    """Publishes records with QoS 1. If the broker rejects one by disconnecting, the writer connects again."""
+
+    blocked = ""
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
+        self._params = site
         self._line = _Connection(site, f"{site.own_name}-out")
 
     async def open(self) -> None:
@@ -205,7 +302,16 @@ class Writer:
         line.check()
         sent = [self._send(each) for each in records]
         count = sum(isinstance(each, int) for each in sent)
-        await line.until(lambda: len(line.answers) >= count)
+        try:
+            await line.until(lambda: len(line.answers) >= count)
+        except BrokerError:
+            if line.reason not in REJECTIONS:
+                raise
+            rejection = RecordRejection(line.error, line.reason in PERMANENT_ERRORS, collective=True, maybe_stored=True)
+            sent = [rejection if isinstance(each, int) and each not in line.answers else each for each in sent]
+            await line.close()
+            self._line = _Connection(self._params, f"{self._params.own_name}-out")
+            await self.open()
         return [_outcome(line.answers.pop(each)) if isinstance(each, int) else each for each in sent]
 
     async def close(self) -> None:
@@ -219,7 +325,11 @@ class Writer:
             properties.ContentType = headers.pop(CONTENT_TYPE)
         properties.UserProperty = list(headers.items())
         most = getattr(welcome, "MaximumPacketSize", PACKET_BYTES_MAX)
-        if len(record.topic.encode()) + len(properties.pack()) + len(record.value) + FRAMING_BYTES > most:
+        try:
+            size = len(record.topic.encode()) + len(properties.pack()) + len(record.value) + FRAMING_BYTES
+        except (ValueError, struct.error):
+            return RecordRejection("a header is longer than 65,535 bytes", final=True)
+        if size > most:
             return RecordRejection(f"it is larger than the broker's limit of {most} bytes", final=True)
         retain = record.retained and bool(getattr(welcome, "RetainAvailable", True))
         try:

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, DeferredList
+from twisted.internet.task import LoopingCall
 from zope.interface import implementer
 
 from relay.bridges.brokers.interfaces import (
@@ -22,7 +23,7 @@ from relay.bridges.brokers.interfaces import (
     RecordRejection,
 )
 from relay.bridges.brokers.nats_protocol import NatsMessage, NatsProtocol, head_of
-from relay.bridges.brokers.reconnect import ReceiveBuffer
+from relay.bridges.brokers.reconnect import ReceiveBuffer, repeat
 from relay.config.bridges import Route, Source
 
 KEY: Final = "relay-key"
@@ -31,6 +32,8 @@ TOO_LARGE: Final = frozenset((10054, 10097))
 """JetStream's error codes for a message, or its headers, exceeding the stream's limit."""
 EMPTY: Final = ("404", "408")
 """The statuses that end a pull request when no more messages are available."""
+CONSUMER_NOT_FOUND: Final = 10014
+PROGRESS_S_MIN: Final = 0.05
 NS: Final = 1_000_000_000
 
 
@@ -45,6 +48,7 @@ class _Answer(msgspec.Struct):
     error: _ApiError | None = None
     stream: str = ""
     streams: list[str] | None = None
+    config: dict[str, Any] = {}
 
 
 def _answer(came: NatsMessage, nobody: str) -> _Answer:
@@ -61,7 +65,8 @@ def _answer(came: NatsMessage, nobody: str) -> _Answer:
 class Reader:
     """Reads from NATS under the name ``GROUP-SOURCE``.
 
-    With JetStream, that is the name of a durable pull consumer. With core NATS, it is the name of a queue group.
+    With JetStream, that is the name of a durable pull consumer. With core NATS, it is the name of a queue group. An
+    existing consumer keeps its settings, except for its filter, which follows the source's ``topic``.
     """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
@@ -73,6 +78,10 @@ class Reader:
         self._wanted = 0
         """Messages that the outstanding pull request may still deliver."""
         self._asked_at = 0.0
+        self._pull = {"batch": config.batch_max, "expires": int(IDLE_S * NS / 2)}
+        self._unacknowledged: set[str] = set()
+        """The reply subjects of the JetStream messages that this reader holds."""
+        self._progress: LoopingCall | None = None
 
     async def open(self) -> None:
         config, name = self._config, self._params.shared_name
@@ -84,20 +93,18 @@ class Reader:
         streams = (await self._api("STREAM.NAMES", {"subject": config.topic})).streams or []
         if len(streams) != 1:
             raise BrokerError(f"{len(streams)} streams match {config.topic}; create one, or set jetstream: false")
-        consumer = {
-            "durable_name": name, "ack_policy": "explicit", "filter_subject": config.topic,
-            "deliver_policy": "all" if config.start == "earliest" else "new",
-            "ack_wait": int(self._params.broker.timeout_s * NS),
-        }  # fmt: skip
-        await self._api(f"CONSUMER.DURABLE.CREATE.{streams[0]}.{name}", {"stream_name": streams[0], "config": consumer})
+        settings = await self._ensure_consumer(streams[0], name)
+        for field, limit in (("batch", "max_batch"), ("expires", "max_expires")):
+            self._pull[field] = min(self._pull[field], settings.get(limit) or self._pull[field])
+        ack_wait_s = min([settings["ack_wait"], *settings.get("backoff", ())]) / NS
+        self._progress = repeat(self._params.reactor, max(ack_wait_s / 3, PROGRESS_S_MIN), self._report_progress)
         self._next = f"$JS.API.CONSUMER.MSG.NEXT.{streams[0]}.{name}"
         self._nats.subscribe(self._nats.inbox, self._pulled)
 
     async def read(self) -> list[BrokerRecord]:
         if self._next and not self._wanted:
-            self._wanted, self._asked_at = self._config.batch_max, self._params.reactor.seconds()
-            request = msgspec.json.encode({"batch": self._wanted, "expires": int(IDLE_S * NS / 2)})
-            self._nats.publish(self._next, request, reply=self._nats.inbox)
+            self._wanted, self._asked_at = self._pull["batch"], self._params.reactor.seconds()
+            self._nats.publish(self._next, msgspec.json.encode(self._pull), reply=self._nats.inbox)
         records = await self._arrivals.read()
         if not records:
             await self._nats.flush()
@@ -108,15 +115,43 @@ class Reader:
     async def done(self, records: Sequence[BrokerRecord]) -> None:
         if self._next:
             for each in records:
+                self._unacknowledged.discard(each.place)
                 self._nats.publish(each.place, b"")
             await self._nats.flush()
 
     async def close(self) -> None:
+        if self._progress is not None and self._progress.running:
+            self._progress.stop()
         self._nats.close()
 
-    async def _api(self, what: str, request: dict[str, Any]) -> _Answer:
-        answer = _answer(await self._nats.ask(f"$JS.API.{what}", msgspec.json.encode(request)), "JetStream is off")
-        if answer.error is not None:
+    async def _ensure_consumer(self, stream: str, name: str) -> dict[str, Any]:
+        """Create the consumer if it is missing, and return its settings."""
+        config = self._config
+        found = await self._api(f"CONSUMER.INFO.{stream}.{name}", None, CONSUMER_NOT_FOUND)
+        settings = found.config or {
+            "durable_name": name, "ack_policy": "explicit", "ack_wait": int(self._params.broker.timeout_s * NS),
+            "deliver_policy": "all" if config.start == "earliest" else "new",
+        }  # fmt: skip
+        # With any other policy, JetStream would consider messages acknowledged that relay has not stored.
+        if settings.get("ack_policy") != "explicit" or settings.get("deliver_subject"):
+            raise BrokerError(
+                f"the consumer {name} must be a pull consumer with explicit acknowledgements; delete it, or give the "
+                "source another name"
+            )
+        if (settings.pop("filter_subjects", None) or [settings.get("filter_subject")]) == [config.topic]:
+            return settings
+        request = {"stream_name": stream, "config": settings | {"filter_subject": config.topic}}
+        return (await self._api(f"CONSUMER.DURABLE.CREATE.{stream}.{name}", request)).config
+
+    def _report_progress(self) -> None:
+        """Restart the ``ack_wait`` of the messages that this reader holds, so that they are not redelivered."""
+        for reply in self._unacknowledged:
+            self._nats.publish(reply, b"+WPI")
+
+    async def _api(self, what: str, request: dict[str, Any] | None, tolerated: int | None = None) -> _Answer:
+        body = b"" if request is None else msgspec.json.encode(request)
+        answer = _answer(await self._nats.ask(f"$JS.API.{what}", body), "JetStream is off")
+        if answer.error is not None and answer.error.err_code != tolerated:
             raise BrokerError(f"{what}: {answer.error.description}")
         return answer
 
@@ -130,6 +165,7 @@ class Reader:
             words = came.reply.split(".")
             stream, _, _, sequence = words[2:6] if len(words) == 9 else words[4:8]
             self._wanted = max(0, self._wanted - 1)
+            self._unacknowledged.add(came.reply)
             self._on_message(came, f"{stream}/{sequence}")
         elif came.status.startswith(EMPTY):
             self._wanted = 0
@@ -142,7 +178,10 @@ class Reader:
 class Writer:
     """Publishes to NATS. JetStream deduplicates records by ID within the stream's ``duplicate_window``."""
 
+    blocked = ""
+
     def __init__(self, site: ConnectionParams, config: Route) -> None:
+        self._params = site
         self._jetstream = config.jetstream
         self._nats = NatsProtocol(site)
 
@@ -155,13 +194,19 @@ class Writer:
             return []
         self._nats.denied.clear()
         sent = [self._send(each) for each in records]
+        requests = [each for each in sent if isinstance(each, Deferred)]
         try:
             await self._nats.flush()  # this collects any permission errors; denied requests get no response
+            await self._await_responses(
+                [
+                    each for record, each in zip(records, sent, strict=True)
+                    if isinstance(each, Deferred) and record.topic not in self._nats.denied
+                ]
+            )  # fmt: skip
             return [await self._outcome(record, each) for record, each in zip(records, sent, strict=True)]
         finally:
-            for each in sent:
-                if isinstance(each, Deferred):
-                    each.addErrback(lambda failure: failure.trap(BrokerError, CancelledError)).cancel()
+            for each in requests:
+                each.addErrback(lambda failure: failure.trap(BrokerError, CancelledError)).cancel()
 
     async def close(self) -> None:
         self._nats.close()
@@ -180,6 +225,27 @@ class Writer:
         self._nats.publish(record.topic, record.value, head)
         return None
 
+    async def _await_responses(self, requests: list[Deferred[NatsMessage]]) -> None:
+        """Wait for the responses for half of ``timeout_s``, and check the connection if some are still missing.
+
+        A subject that has subscribers but no stream gets no response at all, which must not fail the other records.
+        """
+        over: Deferred[None] = Deferred()
+
+        def finish() -> None:
+            if not over.called:
+                over.callback(None)
+
+        timer = self._params.reactor.callLater(self._params.broker.timeout_s / 2, finish)
+        DeferredList(requests).addCallback(lambda _: finish())
+        try:
+            await over
+        finally:
+            if timer.active():
+                timer.cancel()
+        if not all(each.called for each in requests):
+            await self._nats.flush()
+
     async def _outcome(
         self, record: BrokerRecord, sent: Deferred[NatsMessage] | RecordRejection | None
     ) -> RecordRejection | None:
@@ -187,6 +253,8 @@ class Writer:
             return RecordRejection("the user may not publish there")
         if not isinstance(sent, Deferred):
             return sent
+        if not sent.called:
+            return RecordRejection("JetStream did not answer; check that a stream has the subject")
         answer = _answer(await sent, "no stream has the subject; create one, or set jetstream: false")
         if answer.error is None:
             return None if answer.stream else RecordRejection("the response did not come from JetStream")

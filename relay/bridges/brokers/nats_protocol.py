@@ -36,6 +36,7 @@ class ServerInfo(msgspec.Struct):
 
     max_payload: int = 1 << 20
     tls_required: bool = False
+    nonce: str = ""
 
 
 class NatsMessage(msgspec.Struct, gc=False):
@@ -60,6 +61,7 @@ class NatsProtocol(Protocol):
         self.denied: set[str] = set()
         self.inbox = f"_INBOX.{os.urandom(12).hex()}"
         self._params = site
+        self._tls_first = site.broker.tls is not None and site.broker.tls.first
         self._lost = lost
         self._pieces: list[bytes] = []
         self._missing = 0
@@ -75,7 +77,7 @@ class NatsProtocol(Protocol):
         ready: Deferred[None] = Deferred()
         self._pongs.append(ready)
         ready.addErrback(lambda failure: failure.trap(BrokerError) and None)  # ``check`` raises it below
-        await connect(self._params, self, tls=False)
+        await connect(self._params, self, tls=self._tls_first)
         await ready
         self.check()
         self.subscribe(f"{self.inbox}.*", self._answered)
@@ -191,25 +193,32 @@ class NatsProtocol(Protocol):
             if denied is None or denied[1].startswith("$"):
                 self._give_up(line[5:].strip("' "))
             else:
-                self.denied.add(denied[1])
+                self.denied.add(re.sub(r'\\(["\\])', r"\1", denied[1]))  # the server quotes the subject
 
     def _log_in(self) -> None:
-        broker = self._params.broker
-        if broker.tls is not None:
-            try:
+        tls = self._params.broker.tls
+        try:
+            if tls is None and self.info.tls_required:
+                raise BrokerError("the server requires TLS: add the section `tls`")
+            if tls is not None and not tls.first:
                 self._line.startTLS(tls_options(self._params))
-            except BrokerError as error:
-                self._give_up(str(error))
-                return
-        elif self.info.tls_required:
-            self._give_up("the server requires TLS: add the section `tls`")
-            return
+            self._line.write(b"CONNECT %b\r\nPING\r\n" % msgspec.json.encode(self._connect_fields()))
+        except BrokerError as error:
+            self._give_up(str(error))
+
+    def _connect_fields(self) -> dict[str, object]:
+        broker = self._params.broker
         hello = {"verbose": False, "headers": True, "no_responders": True, "name": self._params.own_name, "protocol": 1}
+        if broker.credentials:
+            # Imported lazily, because it needs the nats extra.
+            from relay.bridges.brokers.nats_credentials import login_fields
+
+            hello |= login_fields(broker.credentials, self.info.nonce)
         if broker.username:
             hello |= {"user": broker.username, "pass": str(broker.password)}
         elif broker.password:
             hello["auth_token"] = str(broker.password)
-        self._line.write(b"CONNECT %b\r\nPING\r\n" % msgspec.json.encode(hello))
+        return hello
 
     def _answered(self, came: NatsMessage) -> None:
         answer = self._asked.pop(came.subject, None)

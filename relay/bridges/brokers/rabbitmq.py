@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import pika
 from pika.adapters.twisted_connection import _TwistedConnectionAdapter
-from pika.exceptions import AMQPError
+from pika.exceptions import AMQPError, ChannelClosedByBroker
 from twisted.internet.defer import Deferred
 from twisted.internet.protocol import Protocol
 from twisted.python.failure import Failure
@@ -28,7 +28,7 @@ from relay.bridges.brokers.interfaces import (
     IWriter,
     RecordRejection,
 )
-from relay.bridges.brokers.reconnect import ReceiveBuffer
+from relay.bridges.brokers.reconnect import ReceiveBuffer, log
 from relay.config.bridges import Route, Sink, Source
 
 KEY: Final = "relay-key"
@@ -36,16 +36,43 @@ KEY: Final = "relay-key"
 SHORT_BYTES_MAX: Final = 255
 """Maximum length of a routing key or message ID."""
 PERSISTENT: Final = 2
+FRAME_OVERHEAD_BYTES: Final = 20
+"""What a content header frame needs in addition to the message's properties."""
+ACCESS_REFUSED: Final = 403
+NOT_FOUND: Final = 404
+PRECONDITION_FAILED: Final = 406
+DENIALS: Final = (ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED)
+QUEUE_ARGUMENTS: Final[dict[str, dict[str, object]]] = {
+    "default": {},
+    "classic": {"x-queue-type": "classic"},
+    # Each restart of a node counts as a delivery, and by default RabbitMQ 4 discards a message after 20.
+    "quorum": {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000},
+}
 BUS_QUEUE: Final = {"x-max-length-bytes": 64 << 20}
 """Caps the queue so that a stalled node cannot fill the broker. ``BusTransport`` retransmits what is dropped."""
 
 
+class _Denied(BrokerError):
+    """The broker has denied a request by closing the channel. The connection is still usable."""
+
+    def __init__(self, code: int, text: str) -> None:
+        super().__init__(text)
+        self.code = code
+
+
 class _Connection(Protocol):
-    """One AMQP connection with one channel. ``lost(why)`` is called when either closes."""
+    """One AMQP connection with one channel at a time.
+
+    ``lost(why)`` is called when either closes, unless the channel closes in answer to a request.
+
+    Attributes:
+        blocked: The resource alarm for which the broker has stopped reading, or "".
+    """
 
     def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda why: None) -> None:
         self.channel: Any = None
         self.error = ""
+        self.blocked = ""
         self._params = site
         self._lost = lost
         self._waiting: Deferred[Any] | None = None
@@ -55,11 +82,36 @@ class _Connection(Protocol):
             virtual_host=broker.virtual_host, credentials=login, heartbeat=round(broker.timeout_s),
             client_properties={"connection_name": site.own_name},
         )  # fmt: skip
-        self._connection = _TwistedConnectionAdapter(parameters, self._opened, self._ended, self._ended, site.reactor)
+        self._connection = _TwistedConnectionAdapter(parameters, self.answered, self._ended, self._ended, site.reactor)
+        self._connection.add_on_connection_blocked_callback(self._blocked)
+        self._connection.add_on_connection_unblocked_callback(self._blocked)
+
+    @property
+    def frame_bytes_max(self) -> int:
+        """The frame size limit that was negotiated with the broker."""
+        return int(self._connection.params.frame_max)
 
     async def open(self) -> None:
         await connect(self._params, self)
-        self.channel = await self.wait(lambda callback: None)
+        await self.wait(lambda callback: None)
+        await self.open_channel()
+
+    async def open_channel(self) -> None:
+        """Open the channel, or replace it after ``_Denied``."""
+        self.channel = await self.wait(
+            lambda callback: self._connection.channel(None, callback).add_on_close_callback(self._channel_closed)
+        )
+
+    async def attempt(self, tolerated: int, request: Callable[..., object], *given: object, **more: object) -> bool:
+        """Make a request as ``wait`` does. If it is denied with the code ``tolerated``, return False."""
+        try:
+            await self.wait(request, *given, **more)
+        except _Denied as denied:
+            if denied.code != tolerated:
+                raise
+            await self.open_channel()
+            return False
+        return True
 
     async def wait(self, request: Callable[..., object], *given: object, **more: object) -> Any:
         """Call a pika method that takes a ``callback``, and return its result."""
@@ -93,13 +145,22 @@ class _Connection(Protocol):
         if line is not None:
             line.abortConnection()
 
-    def _opened(self, connection: Any) -> None:
-        connection.channel(on_open_callback=self.answered).add_on_close_callback(self._ended)
+    def _blocked(self, connection: object, frame: Any) -> None:
+        blocked = isinstance(frame.method, pika.spec.Connection.Blocked)
+        self.blocked = _text(frame.method.reason or "resource alarm") if blocked else ""
+
+    def _channel_closed(self, channel: object, why: Any) -> None:
+        denied = isinstance(why, ChannelClosedByBroker) and why.reply_code in DENIALS
+        if denied and self._waiting is not None:
+            self.answered(Failure(_Denied(why.reply_code, _text(why.reply_text))))
+        else:
+            self._ended(channel, why)
 
     def _ended(self, what: object, why: object) -> None:
         if not self.error:
             text = str(getattr(why, "reply_text", "") or why) or repr(why)
             self.error = text.partition(" (host=")[0]  # pika reports its default host, not the one in use
+            self.blocked = ""
             self._lost(self.error)
             self.answered(Failure(BrokerError(self.error)))
 
@@ -123,36 +184,58 @@ class _Connection(Protocol):
 class Reader:
     """Consumes a RabbitMQ queue.
 
-    If an exchange is configured, this is the durable queue ``GROUP-SOURCE``, which is bound to that exchange. Otherwise
-    ``topic`` names the queue.
+    If an exchange is configured, this is the durable queue ``GROUP-SOURCE``, which is created if it is missing and
+    bound to that exchange. Otherwise ``topic`` names the queue.
     """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
         self._name = site.shared_name
+        self._former = site.former
         self._config = config
+        self._unacknowledged = 0
         self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
         self._line = _Connection(site, self._arrivals.lost)
 
     async def open(self) -> None:
         config, line = self._config, self._line
         await line.open()
-        channel, queue = line.channel, self._name if config.exchange else config.topic
         if config.exchange:
-            await line.wait(channel.queue_declare, queue, durable=True)
-            await line.wait(channel.queue_bind, queue, config.exchange, config.topic)
+            await self._bind()
+        channel, queue = line.channel, self._name if config.exchange else config.topic
         await line.wait(channel.basic_qos, prefetch_count=2 * config.batch_max)
         channel.add_on_cancel_callback(lambda frame: self._arrivals.lost(f"the queue {queue} is gone"))
         await line.wait(channel.basic_consume, queue, self._on_message)
 
     async def read(self) -> list[BrokerRecord]:
-        return await self._arrivals.read()
+        records = await self._arrivals.read()
+        self._unacknowledged = len(records)
+        return records
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
         self._line.check()
-        self._line.channel.basic_ack(records[-1].place, multiple=True)
+        self._unacknowledged -= len(records)
+        if self._unacknowledged:
+            for each in records:
+                self._line.channel.basic_ack(each.place)
+        else:
+            self._line.channel.basic_ack(max(each.place for each in records), multiple=True)
 
     async def close(self) -> None:
         self._line.close()
+
+    async def _bind(self) -> None:
+        config, line, queue = self._config, self._line, self._name
+        if not await line.attempt(NOT_FOUND, line.channel.queue_declare, queue, passive=True):
+            arguments = QUEUE_ARGUMENTS[config.queue_type]
+            await line.wait(line.channel.queue_declare, queue, durable=True, arguments=arguments)
+        await line.wait(line.channel.queue_bind, queue, config.exchange, config.topic)
+        for exchange, topic in self._former:
+            if exchange and not await line.attempt(ACCESS_REFUSED, line.channel.queue_unbind, queue, exchange, topic):
+                log.warn(
+                    "rabbitmq source {name}: the user may not unbind {topic} of {exchange}; remove that binding of "
+                    "the queue {queue} if it still exists",
+                    name=config.name, topic=topic, exchange=exchange, queue=queue,
+                )  # fmt: skip
 
     def _on_message(self, channel: object, method: Any, properties: Any, body: bytes) -> None:
         found = (properties.headers or {}).items()
@@ -170,7 +253,10 @@ def _text(value: str | bytes | int) -> str:
 
 @implementer(IWriter)
 class Writer:
-    """Publishes persistent messages with confirms. Messages to or from a queue are marked mandatory."""
+    """Publishes persistent messages with confirms. Messages to or from a queue are marked mandatory.
+
+    The broker denies a message by closing the channel, which leaves the fate of all unconfirmed messages unknown.
+    """
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
         self._config = config
@@ -182,28 +268,46 @@ class Writer:
         self._returned: set[str] = set()
         """Routing keys of messages returned as unroutable."""
 
+    @property
+    def blocked(self) -> str:
+        """The resource alarm for which the broker has stopped reading, or ""."""
+        return self._line.blocked
+
     async def open(self) -> None:
-        line = self._line
-        await line.open()
-        line.channel.add_on_return_callback(lambda _, method, *rest: self._returned.add(method.routing_key))
-        await line.wait(line.channel.confirm_delivery, self._confirmed)
+        await self._line.open()
+        await self._enable_confirms()
 
     async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        self._line.check()
+        line = self._line
+        line.check()
         self._rejected.clear()
         self._returned.clear()
-        numbers = [self._send(each) for each in records]
-        if self._open:
-            await self._line.wait(lambda callback: None)
-        return [self._outcome(each, number) for each, number in zip(records, numbers, strict=True)]
+        sent = [self._send(each) for each in records]
+        try:
+            if self._open:
+                await line.wait(lambda callback: None)
+        except _Denied as denied:
+            too_large = denied.code == PRECONDITION_FAILED and "message size" in str(denied)
+            rejection = RecordRejection(str(denied), final=too_large, collective=True, maybe_stored=True)
+            sent = [rejection if each in self._open else each for each in sent]
+            await line.open_channel()
+            await self._enable_confirms()
+        return [self._outcome(record, each) for record, each in zip(records, sent, strict=True)]
 
     async def close(self) -> None:
         self._line.close()
 
-    def _send(self, record: BrokerRecord) -> int:
-        """Publish a record and return its delivery tag, or 0 if its routing key is too long."""
+    async def _enable_confirms(self) -> None:
+        channel = self._line.channel
+        self._count = 0
+        self._open.clear()
+        channel.add_on_return_callback(lambda _, method, *rest: self._returned.add(method.routing_key))
+        await self._line.wait(channel.confirm_delivery, self._confirmed)
+
+    def _send(self, record: BrokerRecord) -> int | RecordRejection:
+        """Publish a record and return its delivery tag, or a rejection."""
         if len(record.topic.encode()) > SHORT_BYTES_MAX:
-            return 0
+            return RecordRejection(f"a routing key has at most {SHORT_BYTES_MAX} bytes", final=True)
         config = self._config
         exchange = "" if record.topic == config.dead_topic else config.exchange
         headers = record.headers | ({KEY: record.key} if record.key else {})
@@ -211,6 +315,8 @@ class Writer:
         properties = pika.BasicProperties(
             kind, headers=headers, delivery_mode=PERSISTENT, message_id=record.id.encode()[:SHORT_BYTES_MAX] or None
         )
+        if sum(map(len, properties.encode())) + FRAME_OVERHEAD_BYTES > self._line.frame_bytes_max:
+            return RecordRejection(f"its headers exceed the broker's frame_max, {self._line.frame_bytes_max}", True)
         needed = not exchange or (isinstance(config, Sink) and bool(config.queue))
         self._line.channel.basic_publish(exchange, record.topic, record.value, properties, mandatory=needed)
         self._count += 1
@@ -226,12 +332,12 @@ class Writer:
         if not self._open:
             self._line.answered(None)
 
-    def _outcome(self, record: BrokerRecord, number: int) -> RecordRejection | None:
-        if not number:
-            return RecordRejection(f"a routing key has at most {SHORT_BYTES_MAX} bytes", final=True)
+    def _outcome(self, record: BrokerRecord, sent: int | RecordRejection) -> RecordRejection | None:
+        if isinstance(sent, RecordRejection):
+            return sent
         if record.topic in self._returned:
             return RecordRejection("no queue is bound for it; declare or bind one")
-        return RecordRejection("its queue is full, or has failed") if number in self._rejected else None
+        return RecordRejection("its queue is full, or has failed") if sent in self._rejected else None
 
 
 @implementer(IBus)

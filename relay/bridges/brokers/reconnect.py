@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, TypeVar
 
 import attrs
 from twisted.application.service import Service
 from twisted.internet.defer import CancelledError, Deferred, succeed
-from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import deferLater
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 
-from relay.bridges.brokers.interfaces import IDLE_S, BrokerError, BrokerRecord, ConnectionParams
+from relay.bridges.brokers.batches import write_isolating
+from relay.bridges.brokers.interfaces import (
+    IDLE_S,
+    BrokerError,
+    BrokerRecord,
+    ConnectionParams,
+    IWriter,
+    RecordRejection,
+)
 from relay.core.metrics import DeliveryCounts
 from relay.util.backoff import backoff_s, equal_jitter
 from relay.util.log_throttle import LogThrottle, and_others
@@ -76,6 +84,45 @@ class ReconnectingService(Service):
 
         return Deferred.fromCoroutine(wait()).addTimeout(limit_s, self.site.reactor, late)
 
+    async def write(
+        self, writer: IWriter, records: Sequence[BrokerRecord], waiting: Callable[[], None] = lambda: None
+    ) -> list[RecordRejection | None]:
+        """Write records, and return a result for each that does not depend on the others. Raises ``BrokerError``.
+
+        Each request to the broker has ``timeout_s``, counted from the last moment at which the writer was blocked.
+
+        Args:
+            waiting: Called every ``IDLE_S`` until the write has finished.
+        """
+        clock, limit_s = self.site.reactor, self.site.broker.timeout_s
+
+        def write_once(part: Sequence[BrokerRecord]) -> Awaitable[list[RecordRejection | None]]:
+            deadline.reset(limit_s + IDLE_S * bool(writer.blocked))
+            return writer.write(part)
+
+        def tick() -> None:
+            waiting()
+            if writer.blocked and deadline.active():
+                self.report("blocked", f"the broker has blocked publishing: {writer.blocked}; waiting")
+                deadline.reset(limit_s + IDLE_S)
+
+        def expire() -> None:
+            writing.cancel()
+
+        ticker = repeat(clock, IDLE_S, tick)
+        deadline: IDelayedCall = clock.callLater(limit_s, expire)
+        writing = Deferred.fromCoroutine(write_isolating(write_once, records))
+        try:
+            return await writing
+        except CancelledError:
+            if deadline.active():
+                raise
+            raise BrokerError(f"no answer for {limit_s:g} s") from None
+        finally:
+            ticker.stop()
+            if deadline.active():
+                deadline.cancel()
+
     def works(self) -> None:
         """Mark the connection as healthy and reset the backoff."""
         if self.error:
@@ -129,6 +176,14 @@ class ReconnectingService(Service):
             return succeed(None)
         staying.cancel()
         return staying
+
+
+def repeat(clock: IReactorTime, interval_s: float, function: Callable[[], object]) -> LoopingCall:
+    """Call ``function`` every ``interval_s``, starting after the first interval, until the result is stopped."""
+    loop = LoopingCall(function)
+    loop.clock = clock
+    loop.start(interval_s, now=False)
+    return loop
 
 
 class Wakeup:

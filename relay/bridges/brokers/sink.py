@@ -39,6 +39,9 @@ class Feed(Protocol):
         topic.
         """
 
+    def renew(self) -> None:
+        """Keep the in-flight batch from being handed out again while its write takes long."""
+
     def interrupt(self) -> None:
         """Requeue the in-flight batch after a lost connection, without counting it as a failed attempt."""
 
@@ -80,7 +83,7 @@ class Sink(ReconnectingService):
                 self._feed.interrupt()
 
     async def _write(self, writer: IWriter, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        answers = iter(await self.in_time(writer.write([each for each in records if each.topic])))
+        answers = iter(await self.write(writer, [each for each in records if each.topic], self._feed.renew))
         refusals = [
             next(answers) if each.topic else RecordRejection(each.headers[UNSENDABLE], True) for each in records
         ]
@@ -100,7 +103,7 @@ class Sink(ReconnectingService):
         dead = {at: each.why for at, each in enumerate(refusals) if each is not None and each.final}
         if topic and dead:
             letters = [dead_letter(topic, records[at], why, group) for at, why in dead.items()]
-            for at, refusal in zip(dead, await self.in_time(writer.write(letters)), strict=True):
+            for at, refusal in zip(dead, await self.write(writer, letters, self._feed.renew), strict=True):
                 buried[at] = refusal is None
                 if refusal is not None:
                     self.report("dead", f"dead_topic {topic}: {refusal.why}")

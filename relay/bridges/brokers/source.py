@@ -1,8 +1,11 @@
-"""Reads messages from a broker into relay, and acknowledges each batch once relay has stored all of it.
+"""Reads messages from a broker into relay, and acknowledges each one once relay has stored it.
 
 A record may fail temporarily, because the store is full or unavailable. It is then retried indefinitely with backoff,
-and later records wait in the broker. A record that fails permanently, because of a bad name or size, goes to the
+and later batches wait in the broker. A record that fails permanently, because of a bad name or size, goes to the
 dead-letter topic or is counted and dropped.
+
+A source never closes its connection because a record has to wait, and does not reconnect until the batch is finished.
+Brokers count redeliveries, and discard a message that has had too many.
 """
 
 from __future__ import annotations
@@ -10,12 +13,21 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+import attrs
 from twisted.internet.defer import Deferred, DeferredList, fail, succeed
 from twisted.python.failure import Failure
 
 from relay import errors
-from relay.bridges.brokers.interfaces import IDLE_S, ORIGIN, BrokerError, BrokerRecord, ConnectionParams, IReader
-from relay.bridges.brokers.reconnect import ReconnectingService
+from relay.bridges.brokers.interfaces import (
+    IDLE_S,
+    ORIGIN,
+    BrokerError,
+    BrokerRecord,
+    ConnectionParams,
+    IReader,
+    RecordRejection,
+)
+from relay.bridges.brokers.reconnect import ReconnectingService, log
 from relay.bridges.brokers.sink import dead_letter
 from relay.config.bridges import Source as SourceConfig
 
@@ -47,56 +59,90 @@ class Source(ReconnectingService):
         self._recent: dict[tuple[str, int], None] = {}
 
     async def serve(self) -> None:
-        reader: IReader
         async with self.connected(lambda site: self._module.Reader(site, self.config)) as reader:
-            self.up = True
-            while True:
-                records = await self.in_time(reader.read(), self.site.broker.timeout_s + IDLE_S)
-                if records:
-                    await self._deliver([each for each in records if self._is_new(each)])
-                    await self.in_time(reader.done(records))
-                self.works()
+            await self.consume(reader)
+
+    async def consume(self, reader: IReader) -> None:
+        """Deliver records until the connection fails."""
+        self.up = True
+        while True:
+            await self.deliver(reader, await self.read(reader))
+            self.works()
+
+    def read(self, reader: IReader) -> Deferred[list[BrokerRecord]]:
+        """Read the next batch, which is empty if the broker has nothing."""
+        return self.in_time(reader.read(), self.site.broker.timeout_s + 2 * IDLE_S)
+
+    async def deliver(self, reader: IReader, records: list[BrokerRecord]) -> None:
+        """Retry the records until each is stored or dead-lettered, and acknowledge them as they finish."""
+        lost: BrokerError | None = None
+        unacknowledged = records
+
+        async def acknowledge(waiting: Sequence[BrokerRecord]) -> None:
+            nonlocal lost, unacknowledged
+            self.counts.waiting = len(waiting)
+            kept = {id(each) for each in waiting}
+            finished = [each for each in unacknowledged if id(each) not in kept]
+            unacknowledged = list(waiting)
+            if finished and lost is None:
+                try:
+                    await self.in_time(reader.done(finished))
+                except BrokerError as error:
+                    lost, self.up = error, False
+
+        records = [each for each in records if self._is_new(each)]
+        dead: list[tuple[BrokerRecord, str]] = []
+        failures = 0
+        while unacknowledged:
+            self.counts.waiting = len(unacknowledged)
+            if failures:
+                await self.pause(failures)
+            records = await self._store(records, dead)
+            await acknowledge([*records, *(record for record, _ in dead)])
+            if dead:
+                dead = await self._dead_letter(dead, failures)
+                await acknowledge([*records, *(record for record, _ in dead)])
+            failures += 1
+        if lost is not None:
+            raise lost
 
     def _is_new(self, record: BrokerRecord) -> bool:
         if not self.config.own and record.headers.get(ORIGIN) == self.site.broker.group:
             return False
         return not record.id or _mark(record) not in self._recent
 
-    async def _deliver(self, records: list[BrokerRecord]) -> None:
-        """Deliver the records, retrying until each is stored or dead-lettered."""
-        dead: list[tuple[BrokerRecord, str]] = []
-        failures = 0
-        while records:
-            self.counts.waiting = len(records)
-            outcomes = await DeferredList([self._one(each) for each in records], consumeErrors=True)
-            again = []
-            for record, (taken, failure) in zip(records, outcomes, strict=True):
-                if taken:
-                    self.counts.delivered += 1
-                    self._remember(record)
-                    continue
-                assert isinstance(failure, Failure)
-                error = failure.value
-                if not isinstance(error, errors.RelayError):
-                    failure.raiseException()
-                if error.temporary or error.outcome == "unknown":
-                    self.report("waits", f"will retry a message from {record.topic!r}: {error}")
-                    again.append(record)
-                else:
-                    dead.append((record, str(error)))
-            records = again
-            if again:
-                failures += 1
-                await self.pause(failures)
-        self.counts.waiting = 0
-        if dead:
-            await self._dead_letter(dead)
+    async def _store(self, records: list[BrokerRecord], dead: list[tuple[BrokerRecord, str]]) -> list[BrokerRecord]:
+        """Try each record once. Return those to retry, and add those that can never be stored to ``dead``."""
+        outcomes = await DeferredList([self._one(each) for each in records], consumeErrors=True)
+        again = []
+        for record, (taken, failure) in zip(records, outcomes, strict=True):
+            if taken:
+                self.counts.delivered += 1
+                self._remember(record)
+                continue
+            assert isinstance(failure, Failure)
+            error = failure.value
+            if not isinstance(error, errors.RelayError):
+                failure.raiseException()
+            if error.temporary or error.outcome == "unknown":
+                self.report("waits", f"will retry a message from {record.topic!r}: {error}")
+                again.append(record)
+            else:
+                topic = self.config.dead_topic
+                fate = f"goes to {topic}" if topic else "is dropped (there is no dead_topic)"
+                self.report("dead", f"{record.id or 'a message'} from {record.topic!r} {fate}: {error}")
+                dead.append((record, str(error)))
+        return again
 
     def _one(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object]:
         try:
             stored = self._take(record, keyed) or succeed(None)
         except errors.RelayError as error:
             stored = fail(error)
+        except Exception as error:  # noqa: BLE001 - it would recur on every redelivery, and stop the source for good
+            if self._log_throttle.due("bug") is not None:
+                log.failure("{label} cannot convert a message from {topic!r}", label=self.label, topic=record.topic)
+            stored = fail(errors.InternalError(f"internal error: {error!r}", outcome="not_done"))
 
         def other_content(failure: Failure) -> Deferred[object]:
             """Deliver a record again without deduplication, because its ID was already used for different content.
@@ -114,24 +160,30 @@ class Source(ReconnectingService):
             if len(self._recent) > RECENT_BATCHES * self.config.batch_max:
                 del self._recent[next(iter(self._recent))]
 
-    async def _dead_letter(self, dead: Sequence[tuple[BrokerRecord, str]]) -> None:
-        config = self.config
-        record, why = dead[0]
-        fate = f"goes to {config.dead_topic}" if config.dead_topic else "is dropped (there is no dead_topic)"
-        self.report("dead", f"{record.id or 'a message'} from {record.topic!r} {fate}: {why}")
-        buried = 0
-        if config.dead_topic:
-            letters = [dead_letter(config.dead_topic, *each, self.site.broker.group) for each in dead]
-            async with self.connected(lambda site: self._module.Writer(site, config)) as writer:
-                refusals = await self.in_time(writer.write(letters))
-            for refusal in refusals:
-                if refusal is not None and not refusal.final:
-                    raise BrokerError(f"dead_topic {config.dead_topic}: {refusal.why}")
-            buried = refusals.count(None)
-        self.counts.dropped["dead"] += buried
-        self.counts.dropped["refused"] += len(dead) - buried
-        for record, _ in dead:
-            self._remember(record)
+    async def _dead_letter(self, dead: list[tuple[BrokerRecord, str]], failures: int) -> list[tuple[BrokerRecord, str]]:
+        """Write records to the dead-letter topic, or drop them if there is none. Return those to try again."""
+        config, topic = self.config, self.config.dead_topic
+        rejections: Sequence[RecordRejection | None] = [RecordRejection("", final=True)] * len(dead)
+        if topic:
+            letters = [dead_letter(topic, *each, self.site.broker.group) for each in dead]
+            site = attrs.evolve(self.site, attempt=self.site.attempt + failures)  # rotates through the servers
+            try:
+                async with self.connected(lambda _: self._module.Writer(site, config)) as writer:
+                    rejections = await self.write(writer, letters)
+            except BrokerError as error:
+                if not self.running:  # a cancelled connection attempt ends up here
+                    raise
+                rejections = [RecordRejection(str(error))] * len(dead)
+        again = []
+        for (record, why), rejection in zip(dead, rejections, strict=True):
+            if rejection is None or rejection.final:
+                self.counts.dropped["dead" if rejection is None else "refused"] += 1
+                self._remember(record)
+            else:
+                self.report("dead_topic", f"waiting for dead_topic {topic}: {rejection.why}")
+                again.append((record, why))
+        self.counts.failed += bool(again)
+        return again
 
 
 def _mark(record: BrokerRecord) -> tuple[str, int]:

@@ -6,11 +6,15 @@ import random
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+import attrs
 from twisted.internet.defer import Deferred, gatherResults
 
+from relay.bridges.brokers.exclusive import ExclusiveSource
 from relay.bridges.brokers.feeds import OutboxFeed, QueueFeed
+from relay.bridges.brokers.former_topics import record_topics
 from relay.bridges.brokers.from_broker import RecordImporter
 from relay.bridges.brokers.interfaces import KINDS, BrokerRecord, ConnectionParams, module_of
 from relay.bridges.brokers.reconnect import ReconnectingService, Wakeup
@@ -52,16 +56,28 @@ class BridgeService(NodeService):
         for number, bridge in enumerate(node.config.bridges):
             for sink in bridge.sinks:
                 self._add_sink(sink, bridge, RecordExporter(sink, bridge, number, self._core.hub))
-            for source in bridge.sources if node.owns_data else ():
-                core = self._core
-                intake = RecordImporter(source, number, KINDS[bridge.kind], core.hub, core.access, core.router.queues)
-                self._sources.append(Source(source, self._site(bridge, source), module_of(bridge.kind), intake.take))
+        if node.owns_data:
+            self._add_sources()
         self.collectors = (BrokerCollector("bridge", [*self._sources, *self._sinks]),)
 
     def _site(self, bridge: bridges.Bridge, route: bridges.Route) -> ConnectionParams:
         config = self._node.config
         several = any(each is not None for each in (config.cluster, config.mesh, config.redis, config.bus))
         return ConnectionParams(self._node.reactor, bridge, route.name, self._core.node_id, several)
+
+    def _add_sources(self) -> None:
+        config, core = self._node.config, self._core
+        subscribed = [each for bridge in config.bridges if KINDS[bridge.kind].keeps_topics for each in bridge.sources]
+        former = record_topics(Path(config.data), subscribed)
+        for number, bridge in enumerate(config.bridges):
+            kind = KINDS[bridge.kind]
+            for source in bridge.sources:
+                take = RecordImporter(source, number, kind, core.hub, core.access, core.router.queues).take
+                site = attrs.evolve(self._site(bridge, source), former=former.get(source.name, ()))
+                if kind.exclusive and site.several:
+                    self._sources.append(ExclusiveSource(source, site, module_of(bridge.kind), take, core.hub))
+                else:
+                    self._sources.append(Source(source, site, module_of(bridge.kind), take))
 
     def _add_sink(self, config: bridges.Sink, bridge: bridges.Bridge, outgoing: RecordExporter) -> None:
         node, core = self._node, self._core
@@ -112,8 +128,19 @@ class BridgeService(NodeService):
         super().startService()
         for feed in self._outboxes.values():
             feed.outbox.start()
-        for each in (*self._sinks, *self._sources):
-            each.startService()
+        for sink in self._sinks:
+            sink.startService()
+        others = self._core.hub.remote_nodes
+        if others is None or others.meeting.over:
+            self._start_sources()
+        else:
+            # Until then, messages would be acknowledged without having reached the subscribers on other nodes.
+            others.meeting.after(self._start_sources)
+
+    def _start_sources(self) -> None:
+        if self.running and not self._node.draining:
+            for source in self._sources:
+                source.startService()
 
     def drain(self) -> Deferred[None]:
         """Stop consuming from brokers. Other nodes take over, or this node resumes after a restart."""

@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from relay.bridges.brokers.interfaces import KINDS
+from relay.bridges.brokers.interfaces import KINDS, BrokerError
 from relay.bridges.brokers.templates import IN_SINKS, IN_SOURCES, Template
 from relay.config import Config
 from relay.config.addresses import host_and_port
-from relay.config.bridges import Broker, Route, Sink, Source
+from relay.config.bridges import Broker, BrokerTls, Route, Sink, Source
 from relay.config.webhooks import OCCURRENCES
 from relay.errors import RelayError
 from relay.util.extras import install_hint
@@ -21,7 +21,8 @@ from relay.wire.names import check_name, check_pattern, refuse_own
 
 ONLY: Final = {
     "virtual_host": ("rabbitmq",), "exchange": ("rabbitmq",), "options": ("kafka",), "transactions": ("kafka",),
-    "jetstream": ("nats",), "start": ("kafka", "nats"),
+    "jetstream": ("nats",), "start": ("kafka", "nats"), "credentials": ("nats",), "first": ("nats",),
+    "queue_type": ("rabbitmq",),
 }  # fmt: skip
 """Settings that apply to some kinds of broker only."""
 
@@ -64,13 +65,28 @@ def _broker(path: str, broker: Broker) -> Iterator[str]:
     if broker.tls is not None:
         if bool(broker.tls.certificate) != bool(broker.tls.key):
             yield f"{path}.tls: give both certificate and key, or neither"
-        for name, file in msgspec.structs.asdict(broker.tls).items():
-            if file and not os.access(file, os.R_OK):
+        for name in ("ca", "certificate", "key"):
+            if (file := getattr(broker.tls, name)) and not os.access(file, os.R_OK):
                 yield f"{path}.tls.{name}: {file} cannot be read"
+        yield from _of_others(f"{path}.tls", broker.tls, broker.kind)
+    if broker.kind == "nats" and broker.credentials:
+        yield from _credentials(f"{path}.credentials", broker.credentials)
     yield from _of_others(path, broker, broker.kind)
 
 
-def _of_others(path: str, section: Broker | Route, kind: str) -> Iterator[str]:
+def _credentials(path: str, file: str) -> Iterator[str]:
+    if find_spec("nkeys") is None:
+        yield f"{path}: the library for NKeys is not installed; {install_hint('nats')}"
+        return
+    from relay.bridges.brokers.nats_credentials import login_fields
+
+    try:
+        login_fields(file, "")
+    except BrokerError as error:
+        yield f"{path}: {error}"
+
+
+def _of_others(path: str, section: Broker | BrokerTls | Route, kind: str) -> Iterator[str]:
     for field in msgspec.structs.fields(section):
         value = getattr(section, field.name)
         if kind not in ONLY.get(field.name, (kind,)) and value not in (field.default, {}):
@@ -88,6 +104,8 @@ def _route(path: str, route: Route, kind: str) -> Iterator[str]:
         checks["user"] = lambda text: _example(text, IN_SOURCES)
         if route.dead_topic == route.topic:
             yield f"{path}.dead_topic: must differ from the source's topic"
+        if kind == "rabbitmq" and route.queue_type != "default" and not route.exchange:
+            yield f"{path}.queue_type: applies only with an exchange; without one, declare the queue {route.topic}"
         if kind == "nats" and (" " in route.topic or not route.topic.isprintable()):
             yield f"{path}.topic: a NATS subject cannot contain whitespace"
     else:

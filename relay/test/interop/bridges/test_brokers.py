@@ -20,15 +20,17 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.client.aio import Client, connect
 from relay.client.events import Event
 from relay.test.campaigns.broker_faults import routes_up
+from relay.test.interop.bridges import broker_edge_cases as edge
 from relay.test.interop.bridges.test_redis_nodes import WAIT_S, until
 from relay.test.interop.peers.broker_clients import OUTSIDES, Outside, Sent
-from relay.test.support.servers.broker_process import BROKERS, BrokerProcess
+from relay.test.interop.peers.nats_accounts import new_keys, operator_settings
+from relay.test.support.servers.broker_process import BROKERS, BrokerProcess, NatsProcess
 from relay.test.support.servers.node_process import NodeProcess, running
 from relay.test.support.servers.redis_process import linked
 
 SOON = {"retry_s_max": 0.3}
 LARGE = b"x" * 1_040_000
-"""A client may send it; only RabbitMQ takes it with headers. It is several packets on a bus."""
+"""A message that takes several packets on a bus. With a little more, it exceeds the limit of each broker."""
 
 
 def once(texts: Iterable[Any]) -> list[Any]:
@@ -90,8 +92,8 @@ class Scene:
             "channels": [{"pattern": "orders.*", "history": {"kind": "durable"}}],
         }
 
-    def run(self, *more: Callable[[Scene], Any]) -> None:
-        """All steps, and ``more``."""
+    def run(self, *more: Callable[[Scene], Any], edge_cases: Iterable[Callable[..., None]] = ()) -> None:
+        """Run the common steps and ``more``, and then the ``edge_cases``, which have nodes of their own."""
 
         async def steps() -> None:
             self.client = await connect(self.node.tcp, user="ann")
@@ -107,6 +109,8 @@ class Scene:
             raise AssertionError(f"{error}\n{self.node.log}") from error
         self.case.assertEqual(self.node.stop(), 0)
         self.case.assertNotIn("Traceback", self.node.log)
+        for check in edge_cases:
+            check(self.case, self.broker, self.outside)
 
     async def put(self, topic: str, *messages: Sent) -> None:
         """As another program."""
@@ -154,8 +158,7 @@ class Scene:
         told = {name: chat[0].headers[name] for name in ("mood", "relay-user", "relay-name")}
         self.case.assertEqual(told, {"mood": "good", "relay-user": "ann", "relay-name": "chat.1"})
         await self.taken("jobs", b'{"job":1}')
-        if self.kind != "rabbitmq":
-            await until(lambda: self.node.metrics().get(self.metric("dropped", "jobs", 'reason="refused",')) == 1)
+        await until(lambda: self.node.metrics().get(self.metric("dropped", "jobs", 'reason="refused",')) == 1)
         taken = self.outside.taken
         await until(lambda: {"ann", "bob"} <= {json.loads(each.value)["user"] for each in taken("user-up")})
         left = json.loads((await self.taken("group-down", b"}"))[0].value)
@@ -298,19 +301,46 @@ class BrokerTests(SynchronousTestCase):
     """See the steps."""
 
     def test_kafka(self):
-        Scene(self, "kafka", sinks=[BY_HEADER]).run(late_topic, rebalance)
+        edge_cases = (edge.kafka_rejected_batches, edge.kafka_waiting_source)
+        Scene(self, "kafka", sinks=[BY_HEADER]).run(late_topic, rebalance, edge_cases=edge_cases)
 
     def test_nats(self):
         routes = through(jetstream=False)
         routes["sinks"].append({"name": "denied", "channel": "denied.*"})
-        Scene(self, "nats", **routes).run(late_topic, exchanges, denied)
+        edge_cases = (edge.nats_existing_consumer, edge.nats_unanswered_subjects)
+        Scene(self, "nats", **routes).run(late_topic, exchanges, denied, edge_cases=edge_cases)
+
+    def test_nats_credentials_file(self):
+        """A node logs in with a user JWT, to a server that expects the TLS handshake first."""
+        with contextlib.closing(NatsProcess()) as broker:
+            file = broker.folder / "user.creds"
+            files = f'cert_file: "{broker.certificate}", key_file: "{broker.key}"'
+            broker.more = f"{operator_settings(file)}\ntls {{{files}, handshake_first: true, timeout: 60}}"
+            self.assert_round_trip(broker, credentials=str(file), tls={"ca": broker.certificate, "first": True})
+
+    def test_nats_nkey(self):
+        """A node logs in with an NKey seed."""
+        keys = new_keys()
+        users = f"authorization {{timeout: 60, users: [{{nkey: {keys.public_key.decode()}}}]}}"
+        with contextlib.closing(NatsProcess(users)) as broker:
+            (file := broker.folder / "user.nk").write_bytes(keys.seed)
+            self.assert_round_trip(broker, credentials=str(file))
+
+    def assert_round_trip(self, broker, **settings):
+        routes = {name: [each | {"jetstream": False} for each in found] for name, found in THROUGH.items()}
+        with edge.connected(edge.bridge(broker.start(), **routes, **settings)) as node:
+            edge.send(node, "publish", [("news.a", "round", {})])
+            node.wait_until(lambda: edge.metric(node, "delivered_total", "from") == 1)
 
     def test_rabbitmq(self):
-        Scene(self, "rabbitmq", **through(exchange="amq.topic")).run(late_topic, exchanges)
+        edge_cases = (edge.rabbitmq_late_dead_topic, edge.rabbitmq_own_queues, edge.rabbitmq_denials_and_alarms)
+        Scene(self, "rabbitmq", **through(exchange="amq.topic")).run(late_topic, exchanges, edge_cases=edge_cases)
 
     def test_mosquitto(self):
         sources = [{"name": "home-in", "topic": "home/#", "channel": "{topic}"}]
-        Scene(self, "mqtt", sources=sources, sinks=[{"name": "home-out", "channel": "home.**"}]).run(both_ways)
+        scene = Scene(self, "mqtt", sources=sources, sinks=[{"name": "home-out", "channel": "home.**"}])
+        edge_cases = (edge.mqtt_fatal_message, edge.mqtt_changed_subscription, edge.mqtt_nodes_leave)
+        scene.run(both_ways, edge_cases=edge_cases)
 
     def test_bridge_covers_all_workers(self):
         """What is published on any worker goes out, and what comes in reaches the clients of all."""

@@ -76,9 +76,10 @@ class KafkaOutside(Outside):
         self._producer = confluent_kafka.Producer(self.settings | {"enable.idempotence": True})
         self._consumers: dict[str, Any] = {}
 
-    def make(self, *topics: str, read: bool = True) -> None:
+    def make(self, *topics: str, read: bool = True, config: dict[str, str] | None = None) -> None:
         admin = self._kafka.admin.AdminClient(self.settings)
-        made = admin.create_topics([self._kafka.admin.NewTopic(each, 3) for each in topics], request_timeout=WAIT_S)
+        new = [self._kafka.admin.NewTopic(each, 3, config=config or {}) for each in topics]
+        made = admin.create_topics(new, request_timeout=WAIT_S)
         for each in made.values():
             each.result()
 
@@ -101,6 +102,12 @@ class KafkaOutside(Outside):
             for each in self._consumers[topic].consume(10_000, 0.05) if each.error() is None
         ]  # fmt: skip
 
+    def committed(self, group: str, topic: str) -> list[int]:
+        """Return a consumer group's offset in each partition. It is negative where the group has none."""
+        with contextlib.closing(self._kafka.Consumer(self.settings | {"group.id": group})) as consumer:
+            partitions = [self._kafka.TopicPartition(topic, at) for at in range(3)]
+            return [each.offset for each in consumer.committed(partitions, WAIT_S)]
+
     def close(self) -> None:
         for each in self._consumers.values():
             each.close()
@@ -110,7 +117,8 @@ class KafkaOutside(Outside):
 class NatsOutside(Outside):
     """A connection for each call."""
 
-    def _run(self, work: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+    def run(self, work: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        """Call ``work`` with a JetStream context, and return its result. Raises ``Away``."""
         import nats
 
         async def quiet(error: Exception) -> None:
@@ -136,9 +144,9 @@ class NatsOutside(Outside):
     def make(self, *topics: str, read: bool = True) -> None:
         async def work(streams: Any) -> None:
             for each in topics:
-                await streams.add_stream(name=each.replace(".", "-"), subjects=[each])
+                await streams.add_stream(name=each.replace(".", "-").replace("*", "x"), subjects=[each])
 
-        self._run(work)
+        self.run(work)
 
     def put(self, topic: str, messages: Sequence[Sent]) -> None:
         async def work(streams: Any) -> None:
@@ -146,7 +154,7 @@ class NatsOutside(Outside):
                 headers = each.headers | ({"relay-key": each.key} if each.key else {})
                 await streams.publish(topic, each.value, headers=headers or None)
 
-        self._run(work)
+        self.run(work)
 
     def _take(self, topic: str) -> list[Sent]:
         async def work(streams: Any) -> list[Sent]:
@@ -155,7 +163,7 @@ class NatsOutside(Outside):
             found = [await streams.get_msg(name, at) for at in range(len(self._taken[topic]) + 1, last + 1)]
             return [Sent(each.data or b"", (each.headers or {}).get("relay-key", ""), each.headers) for each in found]
 
-        return self._run(work)
+        return self.run(work)
 
 
 class RabbitOutside(Outside):

@@ -9,11 +9,12 @@ from typing import Any
 
 import msgspec
 import yaml
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
+from relay import errors
 from relay.bridges.brokers.feeds import OutboxFeed, QueueFeed
 from relay.bridges.brokers.from_broker import RecordImporter
 from relay.bridges.brokers.interfaces import (
@@ -54,6 +55,8 @@ class Broker:
         self.written: list[BrokerRecord] = []
         self.refuse: Callable[[BrokerRecord], RecordRejection | None] = lambda record: None
         self.away = self.silent = False
+        self.blocked = ""
+        self.unblocked = Deferred()
         self.opened = 0
         self.Reader = self.Writer = lambda site, config: self
 
@@ -68,11 +71,15 @@ class Broker:
         return await self.arrivals.read()
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
+        if self.away:
+            raise BrokerError("away")
         self.committed += [each.id for each in records]
 
     async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         if self.silent:
             await Deferred()
+        if self.blocked and records:
+            await self.unblocked
         if self.away:
             raise BrokerError("away")
         refusals = [self.refuse(each) for each in records]
@@ -176,11 +183,11 @@ class SourceTests(SynchronousTestCase):
         self.assertEqual((bodies(world.guest, kinds.EVENT), world.broker.committed), ([b"a"], ["1", "1"]))
 
     def test_full_queue(self):
-        """The source waits, and commits nothing, until there is room."""
+        """The source acknowledges what the queue has stored, and holds the rest until there is room."""
         world = World(QueueCore(QueueRule(pattern="jobs", messages_max=1))).source(queue="jobs")
         world.comes(BrokerRecord("t", b"a", id="1"), BrokerRecord("t", b"b", id="2"))
         world.core.pass_time(20)
-        self.assertEqual((world.broker.committed, world.counts.waiting), ([], 1))
+        self.assertEqual((world.broker.committed, world.counts.waiting), (["1"], 1))
         worker = world.core.worker()
         worker.send(kinds.ACK, "jobs", offset=worker.take(kinds.PUSH)[0].get(kinds.OFFSET))
         world.core.pass_time(6)
@@ -205,16 +212,60 @@ class SourceTests(SynchronousTestCase):
         )
         self.assertEqual((len(world.broker.committed), world.counts.dropped["refused"]), (4, 4))
 
-    def test_dead_topic_away(self):
-        """A dead letter that the broker does not take is not committed."""
-        world = World().source(user="{key}", dead_topic="dead")
+    def test_missing_dead_topic(self):
+        """The source waits for the dead-letter topic on the same connection, and acknowledges the other records."""
+        world = World().source(channel="{key}", dead_topic="dead")
+        readers = []
+        world.broker.Reader = lambda site, config: readers.append(site)
         world.broker.refuse = lambda record: RecordRejection("no such topic")
-        world.comes(BrokerRecord("t", b"a", id="1"))
-        self.assertEqual(world.broker.committed, [])
-        world.broker.refuse = lambda record: None
-        world.comes(BrokerRecord("t", b"a", id="1"))
-        world.core.pass_time(1)
-        self.assertEqual((world.broker.committed, [each.topic for each in world.broker.written]), (["1"], ["dead"]))
+        world.comes(BrokerRecord("t", b"a", id="1"), BrokerRecord("t", b"b", "k", id="2"))
+        world.core.pass_time(20)
+        world.broker.away = True
+        world.core.pass_time(20)
+        self.assertEqual((world.broker.committed, world.counts.waiting, readers), (["2"], 1, []))
+        world.broker.refuse, world.broker.away = lambda record: None, False
+        world.core.pass_time(6)
+        self.assertEqual((world.broker.committed, world.broker.values()), (["2", "1"], [b"a"]))
+
+    def test_failed_store_is_not_acknowledged(self):
+        """A temporary error and an unknown outcome are retried, and nothing is acknowledged meanwhile."""
+        for error in (errors.Unavailable(), errors.DeadlineExceeded(), errors.InternalError()):
+            world = World()
+            outcomes = [None, *[error] * 30]
+
+            def take(record, keyed, outcomes=outcomes):
+                outcome = outcomes.pop()
+                return outcome and fail(outcome)
+
+            Source(bridges.Source(name="r", topic="t"), world.site, world.broker, take).startService()
+            world.comes(BrokerRecord("t", b"a", id="1"))
+            world.core.pass_time(20)
+            self.assertEqual(world.broker.committed, [])
+            world.core.pass_time(150)
+            self.assertEqual((world.broker.committed, outcomes), (["1"], []))
+
+    def test_lost_connection_while_waiting(self):
+        """A batch is finished before the source reconnects, so a full queue costs at most one redelivery."""
+        world = World(QueueCore(QueueRule(pattern="jobs", messages_max=1))).source(queue="jobs")
+        world.core.turn()
+        world.broker.away = True
+        world.comes(BrokerRecord("t", b"a"), BrokerRecord("t", b"b"))
+        world.core.pass_time(60)
+        world.broker.away = False
+        self.assertEqual(world.broker.opened, 1)
+        worker = world.core.worker()
+        worker.send(kinds.ACK, "jobs", offset=worker.take(kinds.PUSH)[0].get(kinds.OFFSET))
+        world.core.pass_time(7)
+        self.assertEqual((world.broker.opened, bodies(worker)), (2, [b"b"]))
+
+    def test_record_that_triggers_a_bug(self):
+        """A record whose conversion raises an unexpected exception becomes a dead letter and blocks no other."""
+        world = World()
+        config = bridges.Source(name="r", topic="t", dead_topic="dead")
+        Source(config, world.site, world.broker, lambda record, keyed: int(record.value) and None).startService()
+        world.comes(BrokerRecord("t", b"odd", id="1"), BrokerRecord("t", b"1", id="2"))
+        self.assertEqual((world.broker.committed, world.broker.values()), (["2", "1"], [b"odd"]))
+        self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
 
     def test_unacknowledged_flood_is_bounded(self):
         """What a broker sends without waiting for acknowledgements is bounded."""
@@ -305,6 +356,18 @@ class SinkTests(SynchronousTestCase):
         queue = world.core.queues.registry.get("default", "jobs")
         self.assertEqual((world.broker.values(), queue.waiting, queue.dead), ([b"silent", b"away"], 0, 0))
 
+    def test_blocked_broker(self):
+        """A blocked write neither times out nor loses its lease, however long it takes."""
+        world = World(QueueCore(QueueRule(pattern="jobs", deliveries_max=1))).sink(queue="jobs")
+        world.broker.blocked = "low on memory"
+        world.core.put(world.guest, body=b"1")
+        world.core.pass_time(200)
+        world.broker.blocked = ""
+        world.broker.unblocked.callback(None)
+        world.core.pass_time(1)
+        queue = world.core.queues.registry.get("default", "jobs")
+        self.assertEqual((world.broker.values(), world.broker.opened, queue.waiting, queue.dead), ([b"1"], 1, 0, 0))
+
     def test_queue_poison(self):
         """What the broker will never take is a dead letter of the queue."""
         world = World().sink(queue="jobs")
@@ -353,6 +416,10 @@ class CheckTests(SynchronousTestCase):
             ({"sinks": [{"name": "a", "events": {"born": "t"}}]}, "'born' is not one of"),
             ({"sinks": [sink], "servers": ["nowhere"]}, "servers[0]: expected HOST:PORT"),
             ({"sinks": [sink], "options": {"ackz": "1"}}, "No such configuration property"),
+            ({"sinks": [sink], "tls": {"first": True}}, "tls.first: applies only to nats"),
+            ({"sinks": [sink], "kind": "nats", "credentials": "/none/a.creds"}, "/none/a.creds cannot be read"),
+            ({"sinks": [sink], "kind": "nats", "credentials": __file__}, "has no user NKey seed"),
+            ({"sources": [source | {"queue_type": "quorum"}], "kind": "rabbitmq"}, "applies only with an exchange"),
             ({"sinks": [sink], "tls": {"ca": "/none/ca.pem"}}, "tls.ca: /none/ca.pem cannot be read"),
         ):
             found = problems(msgspec.convert({"bridges": [kafka | more]}, Config))

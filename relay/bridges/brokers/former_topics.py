@@ -1,0 +1,48 @@
+"""Remembers the topics that sources used to have, so that their subscriptions and bindings can be removed.
+
+MQTT sessions and RabbitMQ queues keep these in the broker, and neither protocol can list them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from twisted.logger import Logger
+
+from relay.bridges.brokers.interfaces import Binding
+from relay.config.bridges import Source
+from relay.util.atomic_write import atomic_write
+
+log = Logger(namespace="relay.bridges.brokers")
+
+FILE: Final = "source-topics.json"
+"""Maps the name of each source to its recent ``[exchange, topic]`` pairs, oldest first."""
+TOPICS_MAX: Final = 16
+
+
+def record_topics(data: Path, sources: Sequence[Source]) -> dict[str, tuple[Binding, ...]]:
+    """Record the topics of ``sources`` in the data directory, and return the former topics of each by name.
+
+    A file that cannot be read or written is logged and does not keep the node from starting.
+    """
+    file = data / FILE
+    known: dict[str, list[Binding]] = {}
+    try:
+        if sources and file.exists():
+            known = msgspec.json.decode(file.read_bytes(), type=dict[str, list[Binding]])
+    except (OSError, msgspec.DecodeError) as error:
+        log.warn("cannot read {file}, so former subscriptions stay in the broker: {error}", file=file, error=error)
+    former, updated = {}, dict(known)
+    for source in sources:
+        current = (source.exchange, source.topic)
+        former[source.name] = tuple(each for each in known.get(source.name, ()) if each != current)[-TOPICS_MAX:]
+        updated[source.name] = [*former[source.name], current]
+    try:
+        if updated != known:
+            atomic_write(file, msgspec.json.encode(updated))
+    except OSError as error:
+        log.warn("cannot write {file}: {error}", file=file, error=error)
+    return former

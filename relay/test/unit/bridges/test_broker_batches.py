@@ -1,0 +1,93 @@
+"""Tests for isolating rejected records, ordering acknowledgements and remembering former topics."""
+
+from __future__ import annotations
+
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+from hypothesis import given
+from hypothesis import strategies as st
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bridges.brokers.batches import OrderedAcks, write_isolating
+from relay.bridges.brokers.former_topics import FILE, TOPICS_MAX, record_topics
+from relay.bridges.brokers.interfaces import BrokerRecord, RecordRejection
+from relay.config.bridges import Source
+
+BATCHES = st.lists(st.tuples(st.sampled_from("abc"), st.sampled_from([b"good", b"good", b"bad"])), max_size=30).map(
+    lambda pairs: [BrokerRecord("t", value, key, id=str(at)) for at, (key, value) in enumerate(pairs)]
+)
+
+
+class IsolationTests(SynchronousTestCase):
+    """Tests for ``write_isolating``."""
+
+    def results(self, write, records):
+        return self.successResultOf(Deferred.fromCoroutine(write_isolating(write, records)))
+
+    @given(BATCHES, st.integers(1, 30))
+    def test_atomic_batches(self, records, limit):
+        """If the broker rejects whole batches, exactly the good records are stored, once and in order."""
+        stored = []
+
+        async def write(part):
+            if len(part) > limit or any(each.value == b"bad" for each in part):
+                return [RecordRejection("no", final=True, collective=True)] * len(part)
+            stored.extend(part)
+            return [None] * len(part)
+
+        results = self.results(write, records)
+        self.assertEqual([each is None for each in results], [each.value == b"good" for each in records])
+        self.assertEqual(stored, [each for each in records if each.value == b"good"])
+
+    @given(BATCHES)
+    def test_unconfirmed_records(self, records):
+        """If a denial hides what was stored, no record is stored more than twice, or overtakes one with its key."""
+        stored = Counter()
+
+        async def write(part):
+            for each in part:
+                if each.value == b"bad":
+                    return [RecordRejection("no", collective=True, maybe_stored=True)] * len(part)
+                stored[each.id] += 1
+            return [None] * len(part)
+
+        waiting = set()
+        for record, result in zip(records, self.results(write, records), strict=True):
+            if record.value == b"bad":
+                waiting.add(record.key)
+            self.assertEqual(result is not None, record.key in waiting)
+            self.assertIn(stored[record.id], (0,) if record.key in waiting else (1, 2))
+
+
+class OrderedAcksTests(SynchronousTestCase):
+    """Tests for ``OrderedAcks``."""
+
+    def test_nothing_passes_an_unfinished_record(self):
+        acks = OrderedAcks()
+        acks.add([7, 3, 5, 9])
+        self.assertEqual([acks.finish([7, 5]), acks.finish([0]), acks.finish([3]), len(acks)], [[7], [], [3, 5], 1])
+
+
+class FormerTopicsTests(SynchronousTestCase):
+    """Tests for ``record_topics``."""
+
+    def setUp(self):
+        directory = tempfile.TemporaryDirectory()
+        self.addCleanup(directory.cleanup)
+        self.data = Path(directory.name)
+
+    def start(self, topic):
+        return [topic for _, topic in record_topics(self.data, [Source(name="in", topic=topic)])["in"]]
+
+    def test_current_topic_is_never_former(self):
+        self.assertEqual([self.start(each) for each in "aabca"], [[], [], ["a"], ["a", "b"], ["b", "c"]])
+
+    def test_bounded(self):
+        self.assertEqual(max(len(self.start(str(each))) for each in range(TOPICS_MAX + 5)), TOPICS_MAX)
+
+    def test_damaged_file_is_replaced(self):
+        (self.data / FILE).write_text("{")
+        self.assertEqual([self.start("a"), self.start("b")], [[], ["a"]])
