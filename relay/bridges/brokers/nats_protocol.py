@@ -1,4 +1,7 @@
-"""A minimal NATS client protocol for Twisted. The official Python client supports only asyncio.
+"""A minimal NATS client protocol for Twisted.
+
+The official Python client supports only asyncio, so it would need an event loop in a thread of its own, which costs
+more CPU time per message than this does.
 
 ::
 
