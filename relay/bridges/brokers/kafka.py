@@ -449,7 +449,7 @@ class Bus(_Client):
 
     def _close_there(self) -> None:
         if self._producer is not None:
-            self._producer.flush(POLL_S)  # deliver the BYE packet
+            self._producer.flush(IDLE_S)  # deliver the BYE packet
             _end(self._producer)
         if self._consumer is not None:
             self._consumer.close()
