@@ -60,7 +60,7 @@ class IStateMachine(Interface):
         """
 
 
-class IFileBackedStateMachine(IStateMachine):
+class IFileReplicaMachine(IStateMachine):
     """A state machine that stores its state in a file, which may be large.
 
     It tracks which entries it has applied, and skips them if they are replayed after a restart. A snapshot may
@@ -98,6 +98,24 @@ class IFileBackedStateMachine(IStateMachine):
 
     def diverged(why: str) -> None:
         """Stop using the state, because it was built from entries that the cluster has since replaced."""
+
+
+class IFileBackedStateMachine(IStateMachine):
+    """A state machine whose snapshots are copies of its file.
+
+    It is kept for compatibility. relay's own state machines implement ``IFileReplicaMachine`` instead.
+    """
+
+    size_bytes: int = Attribute("The approximate size of a snapshot.")
+
+    def settle(done: Callable[[], object]) -> None:
+        """Call ``done`` once all entries applied so far are in the file."""
+
+    def takes(again: Callable[[], object]) -> bool:
+        """Return whether ``apply`` may be called now. If the disk is backlogged, call ``again`` once it catches up."""
+
+    def copy() -> None:
+        """Copy the state for the next call to ``snapshot``."""
 
 
 class IRaftGroup(Interface):

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 
 from relay.cluster.raft.types import Message
-from relay.interfaces import IFileBackedStateMachine
+from relay.interfaces import IFileReplicaMachine
 
 
 class ApplyThrottle:
@@ -26,7 +26,7 @@ class ApplyThrottle:
     __slots__ = ("_apply", "_machine", "_mark", "waiting")
 
     def __init__(
-        self, machine: IFileBackedStateMachine, apply: Callable[[Message], object], mark: Callable[[], object]
+        self, machine: IFileReplicaMachine, apply: Callable[[Message], object], mark: Callable[[], object]
     ) -> None:
         self._machine = machine
         self._apply = apply

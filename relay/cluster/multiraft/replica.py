@@ -59,7 +59,7 @@ from relay.cluster.raft.types import (
     Snapshot,
 )
 from relay.errors import Unavailable
-from relay.interfaces import IFileBackedStateMachine, IStateMachine
+from relay.interfaces import IFileReplicaMachine, IStateMachine
 
 PADDING_MAX: Final = 10_000
 """The most empty entries that ``pad_log`` appends at once."""
@@ -129,10 +129,10 @@ class Replica:
         self.on_snapshot_needed: Callable[[Message], object] | None = None
         self._idle = 0
         self._paced = None
-        self.filed: IFileBackedStateMachine | None = None
+        self.filed: IFileReplicaMachine | None = None
         self.forked = False
         self.copying_to: set[int] = set()
-        if IFileBackedStateMachine.providedBy(machine):
+        if IFileReplicaMachine.providedBy(machine):
             self.filed = machine
             self._paced = ApplyThrottle(machine, self._apply, partial(host.mark, self))
         self._leader = NONE

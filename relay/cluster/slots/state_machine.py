@@ -12,7 +12,7 @@ from zope.interface import implementer
 from relay.cluster.feature_level import LEVEL_1
 from relay.cluster.raft.types import Entry
 from relay.cluster.slots.interfaces import AppliedEntry, IncomingCopy, ReplicaStore
-from relay.interfaces import IFileBackedStateMachine
+from relay.interfaces import IFileReplicaMachine
 from relay.interfaces.records import LastValue, Publication
 from relay.interfaces.slot_commands import Appends, Operation, SetLastValues, values_of
 
@@ -24,7 +24,7 @@ except for retained messages.
 """
 
 
-@implementer(IFileBackedStateMachine)
+@implementer(IFileReplicaMachine)
 class SlotMachine:
     """Adapts a ``ReplicaStore`` to Raft.
 
