@@ -249,7 +249,7 @@ def count_paths(lane: FastPath | None, metrics: Metrics) -> dict[str, int]:
     total = sum(metrics.frames_in[kind] for kind in (*ACTIONS, kinds.REPLY))
     if lane is None:
         return {"fast": 0, "uncompiled": total}
-    return dict(zip(PATHS, lane.paths, strict=True)) | {"protocol": max(0, total - sum(lane.paths))}
+    return dict(zip(PATHS, lane.paths, strict=False)) | {"protocol": max(0, total - sum(lane.paths))}
 
 
 def lane_of(hub: Hub, router: Router) -> FastPath | None:
