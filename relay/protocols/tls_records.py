@@ -8,7 +8,6 @@ It needs pyOpenSSL's private handles. If this version of pyOpenSSL lacks them, o
 is Twisted's own class.
 """
 
-
 from __future__ import annotations
 
 import os
@@ -80,9 +79,11 @@ class FastTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
             for at in range(0, total, RECORD_BYTES):
                 self.write(data[at : at + RECORD_BYTES])
         elif total:
-            # Renegotiation is disabled and the output buffer grows as needed, so a record is written whole or fails.
             if (size := _lib.SSL_write(ssl, data, total)) != total:
-                self._tlsShutdownFinished(self._error(size))
+                # The client has negotiated smaller records (RFC 6066 section 4), a handshake message is incomplete, or
+                # there is an error. Twisted sends or buffers the rest, and does all writes until the next read.
+                self._handles = None
+                super().write(data[max(size, 0) :])
                 return
             size = _BUFFER_BYTES
             while size == _BUFFER_BYTES and (size := _lib.BIO_read(outgoing, _buffer, _BUFFER_BYTES)) > 0:
@@ -99,7 +100,7 @@ class FastTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
             self._tlsConnection._raise_ssl_error(self._tlsConnection._ssl, result)
         except SSL.Error:
             return Failure()
-        return Failure(SSL.Error([("", "", "a record was written only in part")]))
+        return Failure(SSL.Error([("", "", "a record could not be read")]))
 
 
 TlsProtocol: type[TLSMemoryBIOProtocol] = TLSMemoryBIOProtocol

@@ -46,6 +46,13 @@ class RecordCases:
             client.tls.sendall(payload)
         return client.tls.bio_read(1 << 20)
 
+    def received(self, client, transport):
+        client.tls.bio_write(transport.take())
+        with contextlib.suppress(SSL.WantReadError):
+            while True:
+                client.received += client.tls.recv(65_536)
+        return client.received
+
     def test_records_split_anywhere(self):
         payloads = (b"a", b"b" * 16_384, b"c" * 40_000, b"d")
         for step in (0, 5, 16_400):
@@ -58,11 +65,7 @@ class RecordCases:
         for client, application, transport in self.connections():
             for payload in payloads:
                 application.transport.write(payload)
-            client.tls.bio_write(transport.take())
-            with contextlib.suppress(SSL.WantReadError):
-                while True:
-                    client.received += client.tls.recv(65_536)
-            self.assertEqual(client.received, b"".join(payloads))
+            self.assertEqual(self.received(client, transport), b"".join(payloads))
 
     def test_data_before_close_notify_is_delivered(self):
         for client, application, transport in self.connections():
@@ -100,6 +103,19 @@ class TwistedTests(RecordCases, TlsCase):
 
 class ListenerTests(RecordCases, TlsCase):
     protocol = tls_records.TlsProtocol
+
+    def test_small_records(self):
+        """If a client negotiates a maximum fragment length, as embedded ones do, OpenSSL writes one record per call."""
+        lib = mock.Mock(wraps=tls_records._lib)
+        lib.SSL_write = lambda ssl, data, size, write=tls_records._lib.SSL_write: write(ssl, data, min(size, 512))
+        payload = bytes(range(251)) * 100
+        for client, application, transport in self.connections():
+            with mock.patch.object(tls_records, "_lib", lib):
+                application.transport.write(payload)
+            transport.feed(self.records(client, b"more"))
+            application.transport.write(b"end")
+            self.assertEqual(self.received(client, transport), payload + b"end")
+            self.assertFalse(transport.ended)
 
     def test_installed_pyopenssl_has_the_handles(self):
         self.assertTrue(tls_records.has_handles())
