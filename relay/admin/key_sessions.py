@@ -1,7 +1,8 @@
 """Lets a client, such as the ``relay`` command, open a session with an API key in place of a token.
 
-The session can do what the key can do over HTTP. It has no user, and it ends when the key is changed or removed
-(``ApiKeyAuthenticator.review``). A listener with ``http.api: false`` does not accept API keys in this way either.
+A session is a new way into the node, and can do things that the HTTP API cannot, such as consuming a queue. A key
+therefore opens one only on the listeners in its ``session_listeners``. The session has no user, and it ends when the
+key is changed or removed.
 """
 
 from __future__ import annotations
@@ -11,16 +12,19 @@ from typing import Final
 
 import attrs
 
-from relay.admin.auth import KEY_ENDED, PREFIX, SOURCE, caller_for, hash_of, session_identity, source_of
+from relay.admin.auth import KEY_ENDED, PREFIX, caller_for, hash_of, session_identity, source_of
 from relay.admin.dispatcher import Caller
 from relay.admin.schema.base import Permission
-from relay.config import Config
+from relay.config.api import Api
 from relay.config.auth import Permit
+from relay.core.auth.sources import source_name
 from relay.core.identity import Identity
 from relay.core.permissions import Action
 from relay.errors import Unauthenticated
 from relay.wire.handshake import Hello
 
+SOURCE: Final = "api-session"
+"""The kind of ``Identity.source`` for these sessions."""
 ACTIONS: Final[dict[Permission, tuple[Action, ...]]] = {
     "read": ("subscribe", "presence"),
     "publish": ("publish", "push", "call", "broadcast"),
@@ -40,35 +44,48 @@ def looks_like_key(token: str) -> bool:
     return _KEY.fullmatch(token) is not None
 
 
+def rejection(listener: str) -> Unauthenticated:
+    """Return the error for a key that opens no session. It does not reveal whether the key is valid elsewhere."""
+    return Unauthenticated(f"unknown API key, or its session_listeners lack the listener {listener} (api.keys)")
+
+
 class ApiKeySessions:
     """Authenticates sessions by the keys in ``api.keys``."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Api) -> None:
         self.configure(config)
 
-    def configure(self, config: Config) -> None:
-        """Apply a new configuration."""
-        callers = [(key, caller_for(f"key {key.name}", key, key.hash.encode())) for key in config.api.keys]
-        self._by_hash = {key.hash: (caller, _permit(caller, key.names)) for key, caller in callers}
-        self._by_source = {source_of(caller): caller for _, caller in callers}
-        self._closed_listeners = {each.label for each in config.listeners if not each.http.api}
+    def configure(self, config: Api) -> None:
+        """Apply a new configuration. The caller must then review the open sessions."""
+        self._identities: dict[tuple[str, str], Identity] = {}
+        self._callers: dict[str, Caller] = {}
+        for key in config.keys:
+            caller = caller_for(f"key {key.name}", key, key.hash.encode())
+            for listener in key.session_listeners:
+                source = source_name(SOURCE, source_of(caller), key.names, listener)
+                identity = session_identity(caller, "", _permit(caller, key.names))
+                self._identities[key.hash, listener] = attrs.evolve(identity, source=source)
+                self._callers[source] = caller
 
     def identify(self, hello: Hello, listener: str) -> Identity | None:
-        """Return the identity for a hello whose token is an API key, or None if it is not a configured key.
+        """Return the identity for a hello whose token is an API key that opens sessions on ``listener``, or None.
 
         Raises:
-            Unauthenticated: If the key is not valid on this listener, or for the realm that the hello names.
+            Unauthenticated: If the key is not valid for the realm that the hello names.
         """
-        found = self._by_hash.get(hash_of(hello.token)) if hello.token.startswith(PREFIX) else None
-        if found is None:
+        identity = self._identities.get((hash_of(hello.token), listener)) if hello.token.startswith(PREFIX) else None
+        if identity is None:
             return None
-        caller, permit = found
-        if listener in self._closed_listeners:
-            raise Unauthenticated("this listener does not accept API keys (http.api); connect to another one")
-        if caller.realm and hello.realm not in ("", caller.realm):
+        realm = self._callers[identity.source].realm
+        if realm and hello.realm not in ("", realm):
             raise Unauthenticated("the API key is not valid for this realm (api.keys)")
-        identity = session_identity(caller, "", permit)
         return attrs.evolve(identity, realm=hello.realm or identity.realm)
+
+    def review(self, identity: Identity) -> Identity:
+        """Return ``identity``, or raise ``Unauthenticated`` if its key no longer opens the same session."""
+        if identity.source not in self._callers:
+            raise Unauthenticated(KEY_ENDED)
+        return identity
 
     def caller_of(self, identity: Identity) -> Caller | None:
         """Return the caller whose role limits a session, or None if the session was not opened with an API key.
@@ -78,9 +95,7 @@ class ApiKeySessions:
         """
         if identity.source.partition(":")[0] != SOURCE:
             return None
-        caller = self._by_source.get(identity.source)
-        if caller is None:
-            raise Unauthenticated(KEY_ENDED)
+        caller = self._callers[self.review(identity).source]
         return caller if identity.realm == "default" else attrs.evolve(caller, realm=identity.realm)
 
 

@@ -54,6 +54,7 @@ api:
     - name: operator                # may do everything, also in the console
       role: admin
       hash: {operator_hash}
+      session_listeners: [stream]   # where the relay command may use it as --token
 
 channels:
   - {{pattern: lobby, history: {{}}}}   # keep recent messages for later subscribers

@@ -69,8 +69,9 @@ def api(name: str, role: str, as_json: bool) -> None:
         click.echo(json.dumps({"key": new_key, "hash": hash_of(new_key)}))
         return
     section = f"api:\n  keys:\n    - {{name: {json.dumps(name)}, role: {role}, hash: {hash_of(new_key)}}}"
-    usage = "Send it as `Authorization: Bearer KEY`, or pass it to a command as --token."
-    click.echo(f"{new_key}\n\n{usage} Add this to the configuration:\n\n{section}")
+    click.echo(f"{new_key}\n\nSend it as `Authorization: Bearer KEY`. Add this to the configuration:\n\n{section}")
+    if role != "publish":
+        click.echo("\n# To use it as --token too, add session_listeners: [NAME], with the listener that commands use.")
 
 
 def _print(public: bytes, as_json: bool) -> None:

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config.types import Name, Positive, PositiveSeconds, Section
+from relay.config.types import Name, Positive, PositiveSeconds, Section, Text
 
 Role = Literal["read", "publish", "operate", "admin"]
 
@@ -35,6 +35,13 @@ class ApiKey(Section, frozen=True, kw_only=True):
     names: Annotated[
         tuple[Name, ...], Meta(description="channels, users, procedures and queues that the key may send messages to")
     ] = ("**",)
+    session_listeners: Annotated[
+        tuple[Text, ...],
+        Meta(
+            description="names of the listeners on which the key also opens a client session, as the `relay` command "
+            "needs; empty: the key works only in the HTTP and gRPC APIs"
+        ),
+    ] = ()
 
 
 class ApiCertificate(Section, frozen=True, kw_only=True):

@@ -12,8 +12,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 
-from relay.admin.auth import UNKNOWN
-from relay.admin.key_sessions import ApiKeySessions, looks_like_key
+from relay.admin.key_sessions import SOURCE, ApiKeySessions, looks_like_key, rejection
 from relay.config import Config
 from relay.core.auth.chain import AuthenticatorChain, credential_settings, external_credential_setting
 from relay.core.auth.dynamic import ProcedureCaller, install_authorizer
@@ -47,12 +46,13 @@ class AuthService(NodeService):
         self.revocations = Revocations(
             Path(config.data), time.time, partial(deferToThreadPool, node.reactor, self._threads), node.owns_data
         )
-        self.api_keys = ApiKeySessions(config)
+        self.api_keys = ApiKeySessions(config.api)
         self._users = _users_in_redis(node)
         self._authentication = self._made(config)
         self._realms = _realms(config)
         self._warn_about_plugins(config)
         node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._authentication.review(identity)
+        node[CoreService].sessions.rights.reviewers[SOURCE] = self.api_keys.review
         self._authorize(config)
 
     def identify(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
@@ -64,7 +64,7 @@ class AuthService(NodeService):
             found = self._authentication.identify(hello, peer, self._realms.get(peer.listener, "default"))
         except Unauthenticated:
             if looks_like_key(hello.token):
-                raise Unauthenticated(UNKNOWN) from None
+                raise rejection(peer.listener) from None
             raise
         return found if self._users is None else self._users.let_in(found)
 
@@ -89,7 +89,7 @@ class AuthService(NodeService):
         made = self._made(config)
         self._authentication.stop()
         self._authentication = made
-        self.api_keys.configure(config)
+        self.api_keys.configure(config.api)
         self._node[CoreService].sessions.rights.review_all()
         self._realms = _realms(config)
 

@@ -42,7 +42,9 @@ config:
   api:
     keys:                               # add your own keys after these two, which are matched by position
       - {name: backend, role: publish}  # its hash is RELAY_API__KEYS__0__HASH
-      - {name: operator, role: admin}   # its hash is RELAY_API__KEYS__1__HASH
+      - name: operator                  # its hash is RELAY_API__KEYS__1__HASH
+        role: admin
+        session_listeners: [stream]     # where the relay command may use it as --token
   channels:
     - {pattern: "room.*", history: {kind: durable, messages_max: 1000}}
   timing:

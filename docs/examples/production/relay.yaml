@@ -35,9 +35,11 @@ api:
     - name: backend                     # may only publish, push, enqueue and call
       role: publish
       hash: BACKEND_KEY_HASH
+      session_listeners: [local]        # where the relay command may use it as --token
     - name: operator                    # may do everything, in the console and with the relay command
       role: admin
       hash: OPERATOR_KEY_HASH
+      session_listeners: [local]
 
 channels:
   - {pattern: "room.*", history: {kind: durable, messages_max: 1000}}

@@ -324,7 +324,7 @@ class ProcedureTests(OperationsCase):
     def setUp(self) -> None:
         super().setUp()
         application = Application(FakeNode(), Handlers(), self.core.clock, self.core.hub.metrics)
-        add_procedures(application, self.dispatcher, ApiKeySessions(self.core.hub.config))
+        add_procedures(application, self.dispatcher, ApiKeySessions(self.core.hub.config.api))
         self.core.hub.local.update(application.providers())
         self.door = self.core.hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, False)
 

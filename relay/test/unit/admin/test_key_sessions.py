@@ -5,13 +5,12 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.admin.auth import hash_of
-from relay.admin.key_sessions import ApiKeySessions
+from relay.admin.key_sessions import SOURCE, ApiKeySessions
 from relay.admin.rpc import add_procedures
 from relay.admin.schema.catalog import PREFIX
 from relay.app import Application
-from relay.config import Config, Handlers, Listener
+from relay.config import Config, Handlers
 from relay.config.api import Api, ApiKey
-from relay.config.listener import Http
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.test.support.fakes_app import FakeNode
 from relay.test.support.fixtures.core import Core
@@ -20,8 +19,8 @@ from relay.wire import kinds
 from relay.wire.handshake import Hello
 
 
-def key(name, role, **more):
-    return ApiKey(name=name, hash=hash_of(f"relay_{name}"), role=role, **more)
+def key(name, role, session_listeners=("test",), **more):
+    return ApiKey(name=name, hash=hash_of(f"relay_{name}"), role=role, session_listeners=session_listeners, **more)
 
 
 ROLES = ("read", "publish", "operate", "admin")
@@ -31,14 +30,15 @@ KEYS = (
     key("everywhere", "admin", realm=""),
     key("narrow", "operate", names=("room.*",)),
 )
-CONFIG = Config(api=Api(keys=KEYS), listeners=(Listener(name="public", address="tcp:1", http=Http(api=False)),))
+CONFIG = Config(api=Api(keys=KEYS))
 
 
 class KeySessionTests(SynchronousTestCase):
     def setUp(self):
         self.core = core = Core(CONFIG)
         self.credentials = Credentials(self.mktemp(), core)
-        self.keys = ApiKeySessions(CONFIG)
+        self.keys = ApiKeySessions(CONFIG.api)
+        core.sessions.rights.reviewers[SOURCE] = self.keys.review
         chain = core.identify
         core.identify = lambda hello, peer: self.keys.identify(hello, peer.listener) or chain(hello, peer)
         application = Application(FakeNode(), Handlers(), core.clock, core.hub.metrics)
@@ -87,16 +87,24 @@ class KeySessionTests(SynchronousTestCase):
     def test_key_cannot_claim_a_user(self):
         self.assertEqual(self.identity("admin", user="ann").user, "")
 
-    def test_listener_without_api_rejects_keys(self):
-        self.assertIn("http.api", str(self.assertRaises(errors.Unauthenticated, self.identity, "admin", "public")))
+    def test_key_opens_sessions_only_on_its_listeners(self):
+        self.assertIsNotNone(self.identity("admin"))
+        self.assertIsNone(self.identity("admin", "public"))
+
+    def test_key_opens_no_session_by_default(self):
+        self.keys.configure(Api(keys=(ApiKey(name="admin", hash=hash_of("relay_admin"), role="admin"),)))
+        self.assertIsNone(self.identity("admin"))
 
     def test_other_tokens_are_left_to_the_authenticators(self):
         self.assertIsNone(self.identity("unknown"))
 
     def test_session_ends_with_its_key(self):
-        kept, removed = self.core.guest(token="relay_read"), self.core.guest(token="relay_admin")
-        identity = self.identity("admin")
-        self.keys.configure(Config(api=Api(keys=KEYS[:1])))
-        self.assertRaises(errors.Unauthenticated, self.keys.caller_of, identity)
-        self.credentials.reload(api=Api(keys=KEYS[:1]))
-        self.assertEqual((kept.peer.closed, removed.peer.closed), (None, kinds.REVOKED))
+        changes = ((), (key("admin", "operate"),), (key("admin", "admin", ("other",)),))
+        for changed in changes:
+            self.keys.configure(CONFIG.api)
+            kept, ended = self.core.guest(token="relay_read"), self.core.guest(token="relay_admin")
+            identity = self.identity("admin")
+            self.keys.configure(Api(keys=(KEYS[0], *changed)))
+            self.assertRaises(errors.Unauthenticated, self.keys.caller_of, identity)
+            self.credentials.reload()
+            self.assertEqual((kept.peer.closed, ended.peer.closed), (None, kinds.REVOKED))
