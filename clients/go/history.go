@@ -33,6 +33,8 @@ type HistoryPage struct {
 	Epoch    string
 	// First is the oldest stored offset, and Last is the highest that was ever assigned.
 	First, Last uint64
+	// Stale is true if a cluster node could not confirm that its copy is up to date, so recent messages may be missing.
+	Stale bool
 	// Next is the query for the following page, or nil if this is the last.
 	Next *HistoryQuery
 }
@@ -52,6 +54,7 @@ type historyEnd struct {
 	First uint64 `json:"first"`
 	Last  uint64 `json:"last"`
 	Next  uint64 `json:"next"`
+	Stale bool   `json:"stale"`
 }
 
 // History reads one page of a channel's history. It fails with [ErrUnsupported] if the channel has none.
@@ -67,7 +70,7 @@ func (c *Client) History(ctx context.Context, channel string, q HistoryQuery) (*
 	if q.Epoch != "" && q.Epoch != end.Epoch && len(frames) == 0 {
 		return nil, rejection(ErrGone, "the history of %q has been reset; read it again without an epoch", channel)
 	}
-	page := &HistoryPage{Epoch: end.Epoch, First: end.First, Last: end.Last}
+	page := &HistoryPage{Epoch: end.Epoch, First: end.First, Last: end.Last, Stale: end.Stale}
 	for _, f := range frames {
 		page.Messages = append(page.Messages, newMessage(f))
 	}

@@ -57,6 +57,36 @@ func (s scriptedServer) expect(kind wire.Kind) *wire.Frame {
 	return f
 }
 
+func TestStaleHistoryPage(t *testing.T) {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	client, conn := net.Pipe()
+	defer conn.Close()
+	conn.SetDeadline(time.Now().Add(time.Minute))
+	pages := make(chan *HistoryPage, 1)
+	go func() {
+		defer close(pages)
+		dial := func(context.Context, string, string) (net.Conn, error) { return client, nil }
+		if c, err := Connect(ctx, "tcp://server.invalid", Dialer(dial), OnError(nil)); err == nil {
+			defer c.Close()
+			page, _ := c.History(ctx, "news", HistoryQuery{})
+			pages <- page
+		}
+	}()
+
+	reader := bufio.NewReader(conn)
+	io.CopyN(io.Discard, reader, int64(len(wire.Preface)))
+	s := scriptedServer{&stream{raw: conn, conn: conn, reader: reader, limit: 1 << 20}, t}
+	s.expect(wire.Hello)
+	s.write(jsonFrame(wire.Welcome, "", map[string]string{"session": "s1", "secret": "x"}))
+	end := jsonFrame(wire.Reply, "", map[string]any{"epoch": "e", "stale": true})
+	end.Seq = s.expect(wire.History).Seq
+	s.write(end)
+	if page := <-pages; page == nil || !page.Stale {
+		t.Errorf("got %+v, want a stale page", page)
+	}
+}
+
 func TestUnknownAndInvalidFrames(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
