@@ -32,6 +32,8 @@ VERIFIED_MAX: Final = 250_000
 """The number of correct passwords to remember. Wrong ones are counted separately, so they cannot evict these."""
 ATTEMPTS_MAX: Final = 50_000
 """The size of each table that a client without a valid password can add to."""
+GUESSERS_MAX: Final = 8
+"""The number of networks that may miss a remembered password before it is forgotten and has to be hashed again."""
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -49,6 +51,14 @@ class _Check:
     waiters: list[Deferred[bool]] = attrs.Factory(list)
 
 
+@attrs.define
+class _Verified:
+    """A correct password, and the networks that have since tried a different one for the same user."""
+
+    fingerprint: bytes = attrs.field(repr=False)
+    guessers: tuple[str, ...] = ()
+
+
 class PasswordCheckPool:
     """Runs password checks in threads, at most ``count_max`` at a time.
 
@@ -64,25 +74,27 @@ class PasswordCheckPool:
         self._next_position = itertools.count()
         self._checks: dict[bytes, _Check] = {}
         self._by_network: OrderedDict[str, set[_Check]] = OrderedDict()
-        self._verified: OrderedDict[StoredHash, bytes] = OrderedDict()
+        self._verified: OrderedDict[StoredHash, _Verified] = OrderedDict()
         self._wrong: OrderedDict[bytes, None] = OrderedDict()
         self._positions: OrderedDict[bytes, int] = OrderedDict()
-        self._guessing: OrderedDict[tuple[str, StoredHash], None] = OrderedDict()
 
     def is_verified(self, stored: StoredHash, password: str, address: str) -> bool:
         """Return True if ``password`` is known to be correct. False means that it has to be checked.
 
         A client could test guesses at no cost by watching for an immediate reply. After one miss, an address therefore
-        has to pass a full check for that user before it is answered from memory again.
+        has to pass a full check for that user before it is answered from memory again. A client with many addresses
+        gets ``GUESSERS_MAX`` such guesses for each full check of the correct password.
         """
-        known, source = self._verified.get(stored), (_network_of(address), stored)
-        if known is None or source in self._guessing:
+        known, network = self._verified.get(stored), _network_of(address)
+        if known is None or network in known.guessers:
             return False
         fingerprint = self._fingerprint(stored, password)
-        if hmac.compare_digest(known, fingerprint):
+        if hmac.compare_digest(known.fingerprint, fingerprint):
             return True
         if fingerprint not in self._wrong:  # repeating an outdated password is not a new guess
-            _remember(self._guessing, source, None, ATTEMPTS_MAX)
+            known.guessers += (network,)
+            if len(known.guessers) >= GUESSERS_MAX:
+                del self._verified[stored]
         return False
 
     def __call__(self, stored: StoredHash, password: str, address: str) -> Deferred[bool]:
@@ -132,8 +144,9 @@ class PasswordCheckPool:
         self._idle_threads += 1
         del self._checks[check.fingerprint]
         if result is True:
-            _remember(self._verified, check.stored, check.fingerprint, VERIFIED_MAX)
-            self._guessing.pop((check.network, check.stored), None)
+            known = self._verified.get(check.stored)
+            guessers = () if known is None else tuple(each for each in known.guessers if each != check.network)
+            _remember(self._verified, check.stored, _Verified(check.fingerprint, guessers), VERIFIED_MAX)
         elif result is False:
             _remember(self._wrong, check.fingerprint, None, ATTEMPTS_MAX)
         self._end_turn(check.network)

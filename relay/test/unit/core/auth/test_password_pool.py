@@ -68,6 +68,20 @@ class PoolTests(SynchronousTestCase):
         self.assertTrue(self.check(Stored("a"), "a", THERE))
         self.assertTrue(self.pool.is_verified(Stored("a"), "a", THERE))
 
+    def test_many_networks_do_not_speed_up_guessing(self):
+        self.check(Stored("a"), "a")
+        for number in range(100):
+            self.pool.is_verified(Stored("a"), f"guess{number}", f"2001:db8:0:{number}::1")
+        self.assertFalse(self.pool.is_verified(Stored("a"), "a", "2001:db8:0:100::1"))
+        self.assertTrue(self.check(Stored("a"), "a"))
+        self.assertTrue(self.pool.is_verified(Stored("a"), "a", THERE))
+
+    def test_login_from_elsewhere_does_not_give_a_guesser_another_try(self):
+        self.check(Stored("a"), "a")
+        self.pool.is_verified(Stored("a"), "b", THERE)
+        self.check(Stored("a"), "a")
+        self.assertFalse(self.pool.is_verified(Stored("a"), "a", THERE))
+
     def test_outdated_password_is_hashed_once(self):
         self.assertEqual([self.check(Stored("new"), "old") for _ in range(3)], [False] * 3)
         self.assertEqual(self.hashed, ["old"])
