@@ -343,7 +343,7 @@ class Hub:
         assert unable.peer is not None
         encoding = unable.peer.encoding
         others = [each for each in left if each.peer is None or each.peer.encoding != encoding]
-        self.metrics.unwritten += 1
+        self._record_unencodable(unable, message, error)
         with suppress(errors.RelayError):
             reached += self.deliver(message, others, skip, policy)
         if not reached and not (self.grouped and message.kind == kinds.EVENT):
@@ -424,6 +424,22 @@ class Hub:
         metrics.delivered += carried
         metrics.frames_out[message.kind] += carried
         return carried, left + large
+
+    def replay(self, session: Session, event: Message) -> None:
+        """Send a stored event as part of a paced replay. Record and skip it if the session cannot receive it."""
+        # Unwrapping can fail only if the limits were lowered after the event was stored.
+        with suppress(errors.FilterError):
+            event = self.fit(event, session)
+        try:
+            session.send(event, ahead=True)
+        except (errors.BadBody, errors.BadName) as error:
+            self._record_unencodable(session, event, error)
+
+    def _record_unencodable(self, receiver: Session, message: Message, error: errors.RelayError) -> None:
+        """Count and log a message that is skipped because the receiver's protocol cannot express it."""
+        self.metrics.unwritten += 1
+        if self.on_refused is not None:
+            self.on_refused(receiver, message, error)
 
     def _forms(self, message: Message, receivers: list[Session]) -> list[tuple[Message, list[Session]]]:
         """Return two versions of ``message``, with and without its transfer filters, each paired with its receivers.

@@ -19,10 +19,10 @@ _ESCAPE: Final = re.compile(
 _STRING_OR_CONSTANT: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(NaN|-?Infinity)', re.DOTALL)
 
 
-def repaired(data: bytes) -> bytes:
-    """Return ``data`` with lone surrogates replaced by U+FFFD, and NaN and infinities by null."""
+def repaired(data: bytes, replacement: bytes = rb"\ufffd") -> bytes:
+    """Return ``data`` with lone surrogates replaced by ``replacement``, and NaN and infinities by null."""
     if _SURROGATE.search(data):
-        data = _ESCAPE.sub(lambda match: rb"\ufffd" if match[1] else match[0], data)
+        data = _ESCAPE.sub(lambda match: replacement if match[1] else match[0], data)
     if b"NaN" in data or b"Infinity" in data:
         data = _STRING_OR_CONSTANT.sub(lambda match: b"null" if match[1] else match[0], data)
     return data

@@ -277,7 +277,7 @@ def decode_json(data: bytes) -> Message:
     """Decode one JSON object, ignoring surrounding whitespace. Raises ``RemoteProtocolError`` if it is malformed.
 
     An unknown critical key, or an unknown kind, flag, codec or filter name, puts an error message in the ``REFUSE``
-    field. Lone surrogates and NaN are replaced (``relay.wire.lenient_json``), except in the name.
+    field. So does a lone surrogate in the name. Elsewhere, it is replaced, as is NaN (``relay.wire.lenient_json``).
     """
     try:
         if not data.isascii():
@@ -285,10 +285,7 @@ def decode_json(data: bytes) -> Message:
         try:
             head = _head(data)
         except msgspec.DecodeError:
-            data = repaired(data)
-            head = _head(data)
-            if "\ufffd" in head.name:
-                raise RemoteProtocolError("the name contains half of a surrogate pair") from None
+            return _decode_repaired(data)
         # Fast path: no other keys than kind, seq, name, and body or text.
         name, seq, codec = head.name, head.seq, kinds.RAW
         colons = data.count(b":") - 1
@@ -310,6 +307,17 @@ def decode_json(data: bytes) -> Message:
         return _decode_pairs(data, head)
     except _MALFORMED as error:
         raise RemoteProtocolError(f"not an object of the protocol: {error}") from None
+
+
+def _decode_repaired(original: bytes) -> Message:
+    """Decode a message that is not valid JSON as it stands."""
+    data = repaired(original)
+    head = _head(data)
+    message = _decode_pairs(data, head)
+    # A repaired name would address something else. The second repair tells it from a name that really has U+FFFD.
+    if "\ufffd" in head.name and _head(repaired(original, b"?")).name != head.name:
+        message.fields = (message.fields or {}) | {REFUSE: "the name contains half of a surrogate pair"}
+    return message
 
 
 def _decode_pairs(data: bytes, head: _Head) -> Message:

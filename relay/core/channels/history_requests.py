@@ -10,7 +10,6 @@ reader from buffering more than one page. Reading a history requires permission 
 
 from __future__ import annotations
 
-import contextlib
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -118,12 +117,7 @@ class HistoryRequestHandler:
                     continue
                 event.kind, event.seq = kinds.REPLY, seq
                 event.flags |= kinds.MORE
-                # Unwrapping can fail only if the limits were lowered after the event was stored.
-                with contextlib.suppress(errors.FilterError):
-                    event = self._hub.fit(event, session)
-                # Skip events that the session's protocol cannot encode.
-                with contextlib.suppress(errors.BadBody, errors.BadName):
-                    session.send(event, ahead=True)
+                self._hub.replay(session, event)
             end = msgspec.structs.replace(end, next=next_of(wanted, page))
         session.send(write(kinds.REPLY, end, seq), ahead=True)
 

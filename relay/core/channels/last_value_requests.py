@@ -10,7 +10,6 @@ has consumed the previous one.
 
 from __future__ import annotations
 
-import contextlib
 from bisect import bisect_right
 from collections.abc import Callable
 from itertools import islice
@@ -84,7 +83,7 @@ class LastValueReplay:
                 continue
             if not self._options.skip_own or not is_from(event, session):
                 left -= kept_bytes(event)
-                _send(self._hub, session, event)
+                self._hub.replay(session, event)
 
 
 class LastValueRequestHandler:
@@ -134,7 +133,7 @@ class LastValueRequestHandler:
                 left -= kept_bytes(event)
                 event.kind, event.seq = kinds.REPLY, message.seq
                 event.flags |= kinds.MORE
-                _send(self._hub, session, event)
+                self._hub.replay(session, event)
             more = bool(listed) and after < listed[-1]
             if not more:
                 self._names = []
@@ -157,13 +156,3 @@ def _is_for(event: Message, session: Session) -> bool:
     """Return whether ``session`` may receive the event, which can be restricted to certain receivers."""
     audience = event.get(kinds.AUDIENCE)
     return audience is None or audience(session)
-
-
-def _send(hub: Hub, session: Session, event: Message) -> None:
-    # Unwrapping can fail only if the limits were lowered after the event was published.
-    with contextlib.suppress(errors.FilterError):
-        event = hub.fit(event, session)
-    try:
-        session.send(event, ahead=True)
-    except (errors.BadBody, errors.BadName):
-        hub.metrics.unwritten += 1  # The session's protocol cannot encode this value, but it may take the others.

@@ -24,7 +24,6 @@ sends no reply, retries failed reads, and continues with the new epoch if the hi
 from __future__ import annotations
 
 from collections import deque
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -329,7 +328,7 @@ class Recovery:
                 event.flags |= kinds.RETAINED
                 assert event.fields is not None
                 event.fields[kinds.ASKED_BY] = self._name
-                self._send(event)
+                self._hub.replay(self._session, event)
         if page.publications or position >= page.last:
             self._page(page)
         else:
@@ -370,20 +369,12 @@ class Recovery:
                 event = event_of(each, page.epoch, now_ms)
                 own = is_own(event, self._session) or (others and is_from(event, self._session))
                 if not own and (not tags or has_tags(event, tags)):
-                    self._send(event)
+                    self._hub.replay(self._session, event)
         self._position = position
         if position >= page.last:
             self._go_live()
         else:
             self._hub.clock.callLater(0, self._next)
-
-    def _send(self, event: Message) -> None:
-        # Unwrapping can fail only if the limits were lowered after the event was stored.
-        with suppress(errors.FilterError):
-            event = self._hub.fit(event, self._session)
-        # Skip an event that the session's protocol cannot encode, and continue with the rest.
-        with suppress(errors.BadBody, errors.BadName):
-            self._session.send(event, ahead=True)
 
     def _go_live(self) -> None:
         """Deliver the buffered live events and switch to live delivery, now that the history has been sent."""

@@ -9,7 +9,6 @@ this module buffers their replies until the reply to ``connect`` has been sent.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import ClassVar, Final
 
 import msgspec
@@ -183,8 +182,11 @@ class CentrifugeProtocol(DialectProtocol):
         request = asked.request
         if message.flags & kinds.MORE:
             if type(request) is c.History:
-                with suppress(BadBody):  # Skip a publication whose body is wrongly labelled as JSON.
+                try:
                     asked.found.append(publication(message, self.form))
+                except BadBody as error:
+                    skipped = BadBody(f"a publication was left out of the history: {error}")
+                    self.line.rejected(skipped, kinds.HISTORY, asked.name)
             return
         del self._requests.asked[message.seq]
         if type(request) is c.Subscribe:

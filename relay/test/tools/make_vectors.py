@@ -165,8 +165,7 @@ def names() -> list[Vector]:
         bad("name-too-long-utf8", "Names are measured in bytes: 128 characters of two bytes are too long.", None,
             f'{{"kind":"publish","name":"{accents}"}}'),
         bad("name-not-utf8", "A name that is not UTF-8.", frame(32, b"a\xff")),
-        bad("name-surrogate", "Half a surrogate pair is no character, neither in UTF-8 nor as an escape.",
-            frame(32, b"\xed\xa0\x80"), '{"kind":"publish","name":"\\ud800"}', strict_only=True),
+        bad("name-surrogate", "Half a surrogate pair is not valid UTF-8.", frame(32, b"\xed\xa0\x80")),
     ]  # fmt: skip
 
 

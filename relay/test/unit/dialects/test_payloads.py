@@ -14,6 +14,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.dialects.wamp import serializers
 from relay.protocols.websocket import frames_of
 from relay.test.support.fixtures import mqtt
@@ -196,6 +197,43 @@ class PayloadTests(SynchronousTestCase):
             client = self.wamp("msgpack", 32, 1, {"match": "prefix", "get_retained": True}, "room.")
             self.assertEqual([each[-1] for each in client.first], [["other"]])
             client.transport.lose()
+
+    def rejections(self):
+        log = RejectionLog(lambda: 0, 10)
+        self.core.hub.on_refused, self.door.listener_context.on_dropped = log.request, log.message
+        return log
+
+    def test_every_skipped_delivery_is_recorded(self):
+        log, publisher, body = self.rejections(), self.core.guest(), b"[89490200001234567890]"
+        publisher.send(kinds.SUBSCRIBE, "news.a")
+        self.wamp("msgpack", 32, 1, {}, "news.a")
+        publisher.send(kinds.PUBLISH, "news.a", body, codec=kinds.JSON)
+        self.assertEqual([each.name for each in log], ["news.a"])
+        for name, topic, match in (("room.1", "room.", "prefix"), ("kept.a", "kept.a", "exact")):
+            log = self.rejections()
+            publisher.send(kinds.PUBLISH, name, body, codec=kinds.JSON, flags=kinds.RETAINED)
+            self.wamp("msgpack", 32, 1, {"match": match, "get_retained": True}, topic)
+            self.assertEqual([each.name for each in log], [name])
+
+    def test_centrifuge_records_a_skipped_history_entry(self):
+        log, publisher = self.rejections(), self.core.guest()
+        for body in (b"{", b"1"):
+            publisher.send(kinds.PUBLISH, "kept.a", body, codec=kinds.JSON)
+        client = Socket(self.door, "/connection/websocket", "")
+        client.say({"id": 1, "connect": {}})
+        client.heard()
+        client.say({"id": 2, "history": {"channel": "kept:a", "limit": -1}})
+        self.core.clock.advance(0)
+        self.assertEqual([each["data"] for each in client.heard()[0]["history"]["publications"]], [1])
+        self.assertEqual([(each.kind, each.name) for each in log], [("history", "kept.a")])
+
+    def test_surrogate_in_a_name_fails_only_its_request(self):
+        client = Socket(self.door, "/ws", kinds.SUBPROTOCOL_JSON)
+        client.say({"kind": "hello", "body": {}})
+        client.heard()
+        client.say({"kind": "publish", "seq": 1, "name": "news.\ud83d", "body": 1})
+        client.say({"kind": "publish", "seq": 2, "name": "news.\ufffd", "body": math.nan})
+        self.assertEqual([(each["kind"], each.get("seq")) for each in client.heard()], [("error", 1), ("reply", 2)])
 
     def test_bug_in_an_encoder_affects_only_its_protocol(self):
         _, transports = self.everybody("news.a")
