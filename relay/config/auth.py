@@ -292,6 +292,9 @@ class Auth(Section, frozen=True, kw_only=True):
             "a listener that would do so"
         ),
     ] = False
+    local_sys_topics: Annotated[
+        bool, Meta(description="let clients on this machine subscribe to `$SYS` without a permission that names it")
+    ] = True
     duplicate_device: Annotated[
         DuplicateDevice,
         Meta(

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final, Literal, get_args
 
 from msgspec import Meta
 
-from relay.config.types import Name, Positive, Section
+from relay.config.types import Count, Name, Positive, Section
+
+Transport = Literal["websocket", "http_stream", "sse", "uni_websocket", "uni_http_stream", "uni_sse"]
+TRANSPORTS: Final[tuple[Transport, ...]] = get_args(Transport)
 
 
 class Centrifuge(Section, frozen=True, kw_only=True):
     """Options for Centrifuge clients. See docs/integrations/centrifuge.md."""
 
+    transports: Annotated[
+        tuple[Transport, ...], Meta(description="transports that clients may use; empty: only the server API is served")
+    ] = TRANSPORTS
     commands_max: Annotated[Positive, Meta(description="commands that a client may send in one frame")] = 4000
-    history_max: Annotated[Positive, Meta(description="publications in a `history` response")] = 300
+    history_max: Annotated[
+        Count, Meta(description="publications in a `history` response; 0: deny `history`, but still allow recovery")
+    ] = 300
     filter_nodes_max: Annotated[
         Positive, Meta(description="comparisons and logical operators in a subscription's tag filter")
     ] = 100

@@ -53,6 +53,9 @@ class WebSocket(Section, frozen=True, kw_only=True):
             "same origin are always allowed"
         ),
     ] = ()
+    native: Annotated[
+        bool, Meta(description="accept relay's own protocol over WebSocket, in addition to the others in `protocols`")
+    ] = True
     compression: Annotated[bool, Meta(description="offer permessage-deflate")] = False
     message_bytes_max: Annotated[Positive, Meta(description="largest message, with all its fragments")] = 1_048_576
 

@@ -12,7 +12,7 @@ To add a protocol, add an entry to ``ROWS``. Its module is imported by the first
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -280,13 +280,13 @@ class SubprotocolSelector:
 
     On the listener's own ``path``, any enabled subprotocol may be used. Some protocols also have a path of their own,
     which several specs may share. There, the subprotocol selects the spec; failing that, the query string does. The
-    first spec for that path is the default.
+    first spec for that path is the default. The specs named in ``disabled`` are never selected.
     """
 
     __slots__ = ("_anywhere", "_rows", "paths", "subprotocols")
 
-    def __init__(self, spoken: Iterable[str], path: str) -> None:
-        rows = on_websocket(spoken)
+    def __init__(self, spoken: Iterable[str], path: str, disabled: Collection[str] = ()) -> None:
+        rows = [row for row in on_websocket(spoken) if row.name not in disabled]
         self._rows = {path: rows}
         for row in rows:
             if row.path and row.path != path:

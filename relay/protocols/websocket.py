@@ -27,6 +27,7 @@ from autobahn.websocket.types import ConnectionDeny
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from relay.config.listener import Listener
 from relay.core.fastpath import extension
 from relay.core.sessions.outbox import CONTROL
 from relay.dialects.registry import DialectSpec, SubprotocolSelector, on_websocket
@@ -172,6 +173,19 @@ class DialectWebSocket(WebSocket):
         if self.connection is not None:
             self.connection.heard = True
         super().take(events)
+
+
+def _disabled_specs(listener: Listener) -> list[str]:
+    """Return the names of the WebSocket protocols that the listener's settings turn off."""
+    transports = listener.centrifuge.transports
+    enabled = {
+        "relay.binary": listener.websocket.native,
+        "relay.json": listener.websocket.native,
+        "centrifuge.json": "websocket" in transports,
+        "centrifuge.protobuf": "websocket" in transports,
+        "centrifuge.uni_websocket": "uni_websocket" in transports,
+    }
+    return [name for name, on in enabled.items() if not on]
 
 
 def denied(
@@ -388,7 +402,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         """Apply the listener's current settings to future connections."""
         listener = self.listener_context.listener
         options = listener.websocket
-        self.offers = SubprotocolSelector(listener.protocols, options.path)
+        self.offers = SubprotocolSelector(listener.protocols, options.path, _disabled_specs(listener))
         self.protocols = self.offers.subprotocols
         self._compression = options.compression
         self._star_origin = any(row.star_origin for row in on_websocket(listener.protocols))

@@ -1,7 +1,9 @@
 """Converts the configuration of Centrifugo 5 or 6 to a relay configuration.
 
-Settings are looked up by their names in version 6, and ``V5_NAMES`` gives the older ones. A WebSocket listener also
-accepts relay's own protocol, so nothing is granted that would be safe only for Centrifuge clients.
+Settings are looked up by their names in version 6, and ``V5_NAMES`` gives the older ones. The listeners accept only
+Centrifuge clients, but permissions apply to every protocol that is enabled later, so nothing is granted that would be
+safe only for these clients. A setting that is neither converted nor known to be unrelated to access closes the
+listeners.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ import hashlib
 import re
 from typing import Any, Final
 
+from relay.config.centrifuge import TRANSPORTS
 from relay.config.imports.source_file import CLOSED, ForeignConfig, Json, listen_address
 from relay.config.loader.parsers import read_file
 from relay.config.types import SECONDS_MAX
@@ -33,6 +36,15 @@ LIMITS: Final = (
     ("client.channel_limit", "subscriptions_max", 128), ("client.connection_limit", "connections_max", 0),
     ("client.user_connection_limit", "sessions_per_user_max", 0),
 )  # fmt: skip
+UNRELATED_TO_ACCESS: Final = re.compile(
+    r"(log|admin|engine|broker|presence_manager|redis|nats|tarantool|prometheus|graphite|opentelemetry|health|debug"
+    r"|swagger|usage_stats|node|name|pid_file|shutdown|consumers|grpc_api|uni_grpc|webtransport|rpc|proxy|proxies"
+    r"|granular_proxy_mode|(client|channel)\.proxy|(http_)?api.error_mode|websocket.(read|write|compression|use_write)"
+    r"|client.(ping_interval|pong_timeout|presence|queue_max_size|concurrency|insecure))([._].*)?"
+    r"|(.*[._])?(history_meta_ttl|force_positioning|allow_positioning|force_push_join_leave|force_recovery_mode"
+    r"|delta_publish|allow_tags_filter)"
+)
+"""Matches the settings, in either version, that do not restrict clients or that relay is stricter without."""
 
 
 def convert(path: str) -> tuple[Json, list[str]]:
@@ -72,7 +84,6 @@ class _Importer:
     def convert(self) -> Json:
         old = self._old
         old.notes.append("CENTRIFUGO_* environment variables and command-line flags were not read")
-        old.notes.append("clients can also use relay's own protocol, with wildcards, within the same permissions")
         channels = []
         for index in old.parts(self._key("channel.namespaces")):
             name = self._take(f"channel.namespaces.{index}.name", "")
@@ -83,7 +94,15 @@ class _Importer:
         limits = {name: value for key, name, default in LIMITS if (value := self._take(key, default))}
         auth = {"anonymous": {"enabled": False}, "jwt": self._issuers()}
         api = self._api()
-        return {"listeners": self._listeners(), "auth": auth, "api": api, "channels": channels, "limits": limits}
+        history = {"recovery_messages_max": self._take("client.recovery_max_publication_limit", 300) or 300}
+        listeners = self._listeners()
+        if obstacles := [each for each in old.remaining() if not UNRELATED_TO_ACCESS.fullmatch(each)]:
+            old.notes.append(f"the listeners are closed (see `deny`): {', '.join(obstacles)} may restrict access")
+            listeners = [each | CLOSED for each in listeners]
+        return {
+            "listeners": listeners, "auth": auth, "api": api, "channels": channels, "history": history,
+            "limits": limits,
+        }  # fmt: skip
 
     def _key(self, key: str) -> str:
         """Return the name that a version 6 setting has in this file."""
@@ -145,11 +164,11 @@ class _Importer:
 
         reasons: dict[str, str] = {}
         if pattern == "*":
-            reasons["subscribe"] = "it would open top-level $ channels to other protocols; add it if you have none"
+            reasons["subscribe"] = "other protocols, if enabled, could read top-level $ channels; add it if none are"
             reasons["presence"] = "it would also show which users are online"
         user_limited = self._take(f"{key}.allow_user_limited_channels", False)
         if user_limited:
-            reasons["subscribe"] = "it would open user-limited channels to other protocols"
+            reasons["subscribe"] = "other protocols, if enabled, could read user-limited channels"
         if has_proxy("subscribe"):
             reasons["subscribe"] = "relay has no subscribe proxy; issue subscription tokens"
         if has_proxy("publish"):
@@ -176,7 +195,8 @@ class _Importer:
             self._note(f"{key}.history_size", "no history is kept, because in relay every subscriber could read it")
             return {}
         if not readable:
-            self._note(f"{key}.history_size", "subscribers can read the history that they could recover before")
+            self._centrifuge["history_max"] = 0
+            self._note(f"{key}.history_size", "clients may recover this history but not read it, so history_max is 0")
         return {"history": {"messages_max": size, "age_s_max": min(age_s, SECONDS_MAX)}}
 
     # --- credentials ------------------------------------------------------------------------------------------------
@@ -187,8 +207,6 @@ class _Importer:
         for name in ("rsa_public_key", "ecdsa_public_key"):
             if self._is_set(f"{token}.{name}"):
                 self._note(f"{token}.{name}", "save the key to a file, and add it to `auth.jwt` as public_key_file")
-        if self._is_set("client.subscription_token.enabled"):
-            self._note("client.subscription_token.enabled", "sign subscription tokens like connection tokens")
         if self._is_set(f"{token}.audience_regex", f"{token}.issuer_regex"):
             self._old.notes.append("audience_regex, issuer_regex: no token is accepted; list each issuer in `auth.jwt`")
             return []
@@ -206,7 +224,8 @@ class _Importer:
         # Existing tokens may have claims with relay's default names, which meant nothing to Centrifugo.
         found |= {f"{each}_claim": f"relay_{each}" for each in ("permissions", "subscriptions", "realm")}
         self._old.notes.append("tokens: `channels` and `subs` in a connection token need the subscribe permission")
-        return [found | {"permissions": self._of_users}]
+        self._old.notes.append("tokens: leeway_s is 0, so keep the clocks of this host and the token issuer in sync")
+        return [found | {"leeway_s": 0, "permissions": self._of_users}]
 
     def _api(self) -> Json:
         key = self._take("http_api.key", "")
@@ -223,17 +242,17 @@ class _Importer:
         host, port = self._take("http_server.address", ""), self._take("http_server.port", 8000)
         http = {"page": False, "events": False, "metrics": "off"}
         tls = self._tls()
+        self._centrifuge["transports"] = [each for each in TRANSPORTS if self._has_transport(each)]
         web: Json = {
             "name": "web", "address": listen_address(host, port, self._old.notes),
             "protocols": ["http", "websocket", "centrifuge"], "http": http, "centrifuge": self._centrifuge, **tls,
         }  # fmt: skip
         web["websocket"] = {
+            "native": False,
             "origins": self._old.texts(self._key("client.allowed_origins")),
             "compression": self._take("websocket.compression", False),
             "message_bytes_max": self._take("websocket.message_size_limit", 0) or 65_536,
         }
-        if self._take("websocket.disabled", False):
-            self._note("websocket.disabled", "Centrifuge clients can always use WebSocket")
         if self._anonymous:
             web["anonymous"] = {"access": "public", "names": False, "permissions": self._of_guests}
         internal_host = self._take("http_server.internal_address", "") or host
@@ -243,8 +262,12 @@ class _Importer:
         web["http"] = http | {"api": False}
         address = listen_address(internal_host, internal_port, self._old.notes)
         internal = {"name": "internal", "address": address, "protocols": web["protocols"], "http": http}
-        self._note("http_server.internal_port", "this listener also accepts clients that have a token")
-        return [web, internal | tls]
+        return [web, internal | {"websocket": {"native": False}, "centrifuge": {"transports": []}} | tls]
+
+    def _has_transport(self, name: str) -> bool:
+        if name == "websocket":
+            return not self._take("websocket.disabled", False)
+        return self._is_set(f"{name}.enabled" if self._v6 else name)
 
     def _tls(self) -> Json:
         tls = "http_server.tls"

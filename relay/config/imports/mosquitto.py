@@ -28,20 +28,28 @@ PERIODS_S: Final = {"h": 3600, "d": 86_400, "w": 604_800, "m": 2_592_000, "y": 3
 _OF_LISTENER: Final = re.compile(
     r"bind_interface|protocol|socket_domain|mount_point|max_connections|max_qos|max_topic_alias"
     r"|http_dir|use_\w+_as_\w+|ca(file|path)|certfile|keyfile|crlfile|require_certificate|psk_hint|listener_\w+"
-    r"|plugin_use|enable_proxy_protocol"
+    r"|plugin_use|enable_proxy_protocol|tls_version|ciphers(_[\w.]+)?"
 )
-_OF_SECURITY: Final = re.compile(r"allow_anonymous|password_file|acl_file|psk_file|(auth_)?plugin|(auth|plugin)_opt_.+")
+_OF_SECURITY: Final = re.compile(
+    r"allow_(anonymous|zero_length_clientid)|password_file|acl_file|psk_file|(auth_)?plugin|(auth|plugin)_opt_.+"
+)
 """Matches the directives that belong to a listener only with ``per_listener_settings``."""
 _OF_BRIDGE: Final = re.compile(
     r"address(es)?|topic|(bridge|local|remote)_\w+|cleansession|clientid|username|password|notification\w+"
     r"|keepalive_interval|(idle|restart)_timeout|round_robin|start_type|threshold|try_private"
 )
 _UNRELATED_TO_ACCESS: Final = re.compile(
-    r"(log|autosave|persistence|max|memory|tls|ciphers|retain|queue|sys|auto_id)(_[\w.]+)?|user|pid_file"
-    r"|connection_messages|set_tcp_nodelay|allow_(duplicate_messages|zero_length_clientid)|upgrade_outgoing_qos"
+    r"(log|autosave|persistence|memory|queue|sys|auto_id|max_queued|tls_engine)(_[\w.]+)?|user|pid_file"
+    r"|connection_messages|set_tcp_nodelay|allow_duplicate_messages|upgrade_outgoing_qos|max_inflight_bytes"
     r"|check_retain_source|websockets_(log_level|headers_size)|dhparamfile|http_dir|(store_clean|retry)_interval"
     r"|(auth|plugin)_opt_.+"
 )
+"""Matches the directives for logging, storage and the server's own buffers, which permit or forbid nothing."""
+_NO_RESTRICTION: Final = re.compile(
+    r"(use_\w+_as_\w+|require_certificate) (false|0)|(retain_available|allow_zero_length_clientid) (true|1)"
+    r"|max_qos 2|tls_version tlsv1(\.[12])?|max_connections (-1|0)|(max_packet_size|message_size_limit) 0"
+)
+"""Matches a directive and a value that together allow at least as much as relay does."""
 
 
 @attrs.frozen
@@ -86,10 +94,12 @@ class _Importer:
         self.notes: list[str] = []
         self._directory = directory
         self._access: list[_Access] = []
+        self._limits: dict[str, int] = {}
 
     def convert(self, path: str) -> Json:
         shared, sections = self._sections(path)
-        sizes = [shared.pop(name).number() for name in ("max_packet_size", "message_size_limit") if name in shared]
+        for name in ("max_packet_size", "message_size_limit"):
+            self._limit(shared, name, "frame_bytes_max", FRAME_BYTES_MIN)
         listeners: list[Json] = []
         for section in sections:
             listener = self._listener(shared | section)
@@ -100,12 +110,14 @@ class _Importer:
             listeners.append(listener)
         if not listeners:
             raise ConfigError("\n".join(self.notes))
-        found: Json = {"listeners": listeners, "channels": []}
-        if any(sizes):
-            found["limits"] = {"frame_bytes_max": max(FRAME_BYTES_MIN, min(filter(None, sizes)))}
-        if any(each.acl is not None for each in self._access):
-            self.notes.append("acl_file: clients on the node's own machine may read $SYS/# without a rule")
-        return found | {"auth": {"anonymous": {"enabled": False}, "static": list(self._users())}}
+        auth = {"anonymous": {"enabled": False}, "local_sys_topics": False, "static": list(self._users())}
+        return {"listeners": listeners, "channels": [], "limits": self._limits, "auth": auth}
+
+    def _limit(self, left: _Directives, name: str, setting: str, lowest: int = 1) -> None:
+        """Convert a directive to a node-wide limit, unless it is below ``lowest``. The strictest value applies."""
+        if name in left and left[name].value != "-1" and left[name].number() >= lowest:
+            value = left.pop(name).number()
+            self._limits[setting] = min(value, self._limits.get(setting, value))
 
     def _sections(self, path: str) -> tuple[_Directives, list[_Directives]]:
         """Return the directives that apply to all listeners, and those of each listener."""
@@ -173,10 +185,11 @@ class _Importer:
         address = f"unix:{host}" if port == 0 and host else listen_address(host, port, self.notes)
         found: Json = {"name": f"mqtt-{port}", "address": address, "protocols": ["mqtt"]}
         if _take(left, "protocol", "websockets"):
-            found |= {"protocols": ["mqtt", "websocket"], "websocket": {"origins": ["*"]}}
+            found |= {"protocols": ["mqtt", "websocket"], "websocket": {"origins": ["*"], "native": False}}
         _take(left, "protocol", "mqtt")
         _take(left, "socket_domain", "ipv4")
         found |= _tls(left) | _mqtt(left)
+        self._limit(left, "max_connections", "connections_max")
         anonymous, id_is_user = _flag(left, "allow_anonymous"), _flag(left, "use_username_as_clientid")
         passwords = self._passwords(left.pop("password_file")) if "password_file" in left else None
         acl = Acl(_lines(self._locate(left.pop("acl_file"))), self.notes) if "acl_file" in left else None
@@ -201,17 +214,23 @@ class _Importer:
         for name, each in left.items():
             if _UNRELATED_TO_ACCESS.fullmatch(name.split()[0]):
                 self.notes.append(f"{each.place}: {name} is not converted")
-            elif each.value != "false" or "allow_anonymous" in name:
+            elif not _NO_RESTRICTION.fullmatch(f"{name.split()[0]} {each.value}"):
                 obstacles.append(f"{name} ({each.place}) cannot be converted and may restrict access")
         return obstacles
 
     def _passwords(self, directive: _Directive) -> dict[str, str]:
         found: dict[str, str] = {}
+        seen: set[str] = set()
         for place, line in _lines(self._locate(directive)):
             user, _, stored = (each.strip() for each in line.partition(":"))
+            if user in seen:
+                found.pop(user, None)
+                self.notes.append(f"{place}: this user is listed twice and is left out; keep only the current entry")
+                continue
+            seen.add(user)
             try:
                 check_user(user)
-                found.setdefault(user, parse(stored).line())
+                found[user] = parse(stored).line()
             except (ValueError, BadName):
                 self.notes.append(f"{place}: not a valid user with a $6$ or $7$ hash; use `relay config password`")
         return found

@@ -67,6 +67,10 @@ class ForeignConfig:
         if found and why:
             self.notes.append(f"{key}: {why}")
 
+    def remaining(self) -> list[str]:
+        """Return the keys of the unconverted settings whose value is neither false nor zero."""
+        return [key for key, value in self._left.items() if value]
+
     def remarks(self, why: str = "relay has no such setting") -> list[str]:
         """Return ``notes``, plus one for each unconverted setting. Values are omitted because they may be secret."""
         return [*self.notes, *(f"{key}: {why}" for key in self._left)]

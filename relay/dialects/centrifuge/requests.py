@@ -175,6 +175,8 @@ class CommandHandler:
 
     def _history(self, id_: int, request: c.History) -> Iterable[Message]:
         most = self._setting.listener.centrifuge.history_max
+        if not most:
+            return self.refuse(id_, codes.DENIED, "clients may not read the history (centrifuge.history_max)")
         since = request.since or c.Since()
         options = HistoryOptions(
             after=0 if request.reverse else since.offset,

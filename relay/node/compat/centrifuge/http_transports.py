@@ -44,7 +44,7 @@ def routes(hub: Hub) -> list[Route]:
         "http_stream": _lines, "sse": _events, "uni_http_stream": _one_way_lines, "uni_sse": _one_way_events,
     }.items():  # fmt: skip
         path = f"/connection/{name}"
-        found += [Route("POST", path, _stream(made)), Route("GET", path, _stream(made))]
+        found += [Route("POST", path, _stream(name, made)), Route("GET", path, _stream(name, made))]
     return [*found, *(Route("OPTIONS", path, preflight) for path in {each.path for each in found})]
 
 
@@ -54,8 +54,16 @@ headers for a content type.
 """
 
 
-def _stream(make: Make) -> Callable[[Request], Any]:
+def _require_transport(request: Request, *names: str) -> None:
+    """Respond with 404 unless the request's listener has one of these transports enabled."""
+    enabled = arrival_of(request).listener_context.listener.centrifuge.transports
+    if not any(name in enabled for name in names):
+        raise HttpError(HTTPStatus.NOT_FOUND, f"{' or '.join(names)} is not enabled (centrifuge.transports)")
+
+
+def _stream(name: str, make: Make) -> Callable[[Request], Any]:
     async def serve(request: Request) -> Response:
+        _require_transport(request, name)
         headers = shared(request)
         if not headers and request.get(b"sec-fetch-site") in (b"cross-site", b"same-site"):
             # A GET request carries commands, and the browser adds the user's client certificate even for an image.
@@ -108,6 +116,7 @@ class EmulationEndpoint:
 
         If the session is unknown, respond with 404. The client must then reconnect.
         """
+        _require_transport(request, "http_stream", "sse")
         headers: Headers = shared(request)
         data = await request.read()
         try:

@@ -6,12 +6,20 @@ import json
 from pathlib import Path
 
 from relay.admin.auth import hash_of
+from relay.config import Config
 from relay.config.auth import Permit
 from relay.config.loader.load import load
 from relay.core.auth.passwords import parse
-from relay.errors import ConfigError
+from relay.core.system_topics import SystemTopics
+from relay.errors import ConfigError, Denied
+from relay.http.site import Site
 from relay.node.checks.config import problems
+from relay.node.compat.centrifuge import http_transports
 from relay.test.integration.cli.test_cli_config import CommandCase
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.listener import Door, request_head
+from relay.test.unit.dialects.test_payloads import Socket
+from relay.wire import kinds
 
 # Written by mosquitto_passwd 2.0.11. Both passwords are "secret".
 SHA512 = (
@@ -25,6 +33,25 @@ PBKDF2 = (
 PASSWORDS = f"ann:{SHA512}\r\n# comment\nb.b:{PBKDF2}\nplain:hunter2\n"
 SECURED = "listener 1883\npassword_file passwords\nacl_file acl\n"
 SECRET = "s" * 32
+
+
+def door_for(listener, **options):
+    return Door(*listener.protocols, websocket=listener.websocket, centrifuge=listener.centrifuge, **options)
+
+
+def upgrades(listener):
+    """Return the kinds of WebSocket that ``listener`` accepts."""
+    door, accepted = door_for(listener), []
+    for name, path, subprotocol in (
+        ("binary", "/ws", kinds.SUBPROTOCOL_BINARY), ("json", "/ws", kinds.SUBPROTOCOL_JSON), ("bare", "/ws", ""),
+        ("mqtt", "/", "mqtt"), ("websocket", "/connection/websocket", ""), ("uni", "/connection/uni_websocket", ""),
+    ):  # fmt: skip
+        transport = door.connect()
+        transport.feed(request_head(path, subprotocol))
+        door.turn()
+        if transport.take().startswith(b"HTTP/1.1 101"):
+            accepted.append(name)
+    return accepted
 
 
 class ImportCase(CommandCase):
@@ -104,6 +131,38 @@ class MosquittoTests(ImportCase):
             self.assertEqual((config.listeners[0].deny, config.listeners[0].anonymous), (("0.0.0.0/0", "::/0"), None))
             self.assertIn(line.split()[0], notes)
 
+    def test_unconverted_limit_closes_the_listener(self):
+        for line in (
+            "tls_version tlsv1.3", "ciphers X", "max_qos 1", "retain_available false", "message_size_limit 100",
+            "allow_zero_length_clientid false", "future false", "max_future 1",
+        ):  # fmt: skip
+            config, notes = self.mosquitto(f"listener 1883\nallow_anonymous true\n{line}")
+            self.assertTrue(config.listeners[0].deny, line)
+            self.assertIn(line.split()[0], notes)
+
+    def test_directives_that_restrict_nothing_leave_the_listener_open(self):
+        lines = "tls_version tlsv1.2\nmax_qos 2\nretain_available true\nmax_connections -1\nmax_queued_messages 9\n"
+        self.assertEqual(self.mosquitto(SECURED + lines + "require_certificate false")[0].listeners[0].deny, ())
+
+    def test_connection_limit(self):
+        config, _ = self.mosquitto(f"{SECURED}max_connections 9\nlistener 1884\nmax_connections 5")
+        self.assertEqual(config.limits.connections_max, 5)
+
+    def test_user_with_two_passwords_is_left_out(self):
+        config, notes = self.mosquitto(SECURED, passwords=f"{PASSWORDS}ann:{PBKDF2}\nplain:{SHA512}")
+        self.assertEqual([each.name for each in config.auth.static], ["b.b"])
+        self.assertIn("passwords:5: ", notes)
+
+    def test_local_clients_need_a_rule_for_statistics(self):
+        core = Core(self.mosquitto(SECURED, "pattern #")[0])
+        session = core.guest().connection.session
+        session.peer.local = True
+        self.assertRaises(Denied, SystemTopics(core.hub, lambda: "1", {}).subscribe, session, True)
+
+    def test_websocket_listener_accepts_only_mqtt(self):
+        (listener,) = self.mosquitto(SECURED + "protocol websockets")[0].listeners
+        self.assertEqual(upgrades(listener), ["mqtt"])
+
     def test_missing_acl_file_is_an_error(self):
         self.assertIn(":2: gone", str(self.assertRaises(ConfigError, self.mosquitto, "listener 1\nacl_file gone")))
 
@@ -159,3 +218,44 @@ class CentrifugoTests(ImportCase):
         config, _ = self.convert("centrifugo", {"config.json": json.dumps(tree)})
         self.assertEqual([(each.http.api, len(each.deny)) for each in config.listeners], [(False, 2), (True, 2)])
         self.assertEqual(config.auth.jwt, ())
+
+    def centrifugo(self, **tree):
+        return self.convert("centrifugo", {"config.json": json.dumps({"token_hmac_secret_key": SECRET} | tree)})[0]
+
+    def test_only_the_enabled_websockets_are_accepted(self):
+        self.assertEqual([upgrades(each) for each in self.centrifugo(internal_port=9).listeners], [["websocket"], []])
+        self.assertEqual(upgrades(self.centrifugo(websocket_disable=True, uni_websocket=True).listeners[0]), ["uni"])
+
+    def test_only_the_enabled_http_transports_are_accepted(self):
+        def statuses(listener):
+            door = door_for(listener, site=Site(http_transports.routes(Core().hub)))
+            for line in (b"HEAD /connection/sse", b"HEAD /connection/uni_sse", b"POST /emulation"):
+                transport = door.connect()
+                transport.feed(line + b" HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n{")
+                door.turn()
+                yield int(transport.take().split()[1])
+
+        found = [list(statuses(each)) for each in self.centrifugo(sse=True, internal_port=9).listeners]
+        self.assertEqual(found, [[200, 404, 400], [404, 404, 404]])
+
+    def test_recoverable_history_is_not_readable(self):
+        options = {"name": "n", "history_size": 5, "history_ttl": "1h", "force_recovery": True}
+        for readable, key in ((False, "error"), (True, "history")):
+            config = self.centrifugo(namespaces=[options | {"allow_history_for_client": readable}])
+            door = door_for(config.listeners[0])
+            core = Core(Config(channels=config.channels))
+            door.listener_context.gate = core.gate
+            client = Socket(door, "/connection/websocket", "")
+            client.say({"id": 1, "connect": {}})
+            client.say({"id": 2, "history": {"channel": "n:a", "limit": -1}})
+            core.clock.advance(0)
+            self.assertEqual(client.heard()[-1].keys(), {"id", key})
+
+    def test_unconverted_restriction_closes_the_listener(self):
+        for key, value in (
+            ("separate_subscription_token_config", True), ("client_connection_rate_limit", 5), ("future", "x"),
+            ("channel_max_length", 20), ("namespaces", [{"name": "n", "subscribe_cel": "false"}]),
+        ):  # fmt: skip
+            self.assertTrue(self.centrifugo(**{key: value}).listeners[0].deny, key)
+        usual = self.centrifugo(admin=True, log_level="info", engine="redis", redis_address="a", future=False)
+        self.assertEqual((usual.listeners[0].deny, usual.auth.jwt[0].leeway_s), ((), 0))
