@@ -161,6 +161,9 @@ class Subscriptions:
         entry = self._asked.get(asked_by)
         if entry is None or (entry.filter.wild and name.startswith(HIDDEN)):
             return None
+        asks = entry.filter.asks
+        if entry.filter.narrowed and any(names.matches(each, name) for each in asks[: asks.index(asked_by)]):
+            return None  # The parts of a narrowed filter may overlap, and an earlier one delivers this message.
         return grant_of([entry])
 
     def _clear_cache(self) -> None:

@@ -154,10 +154,14 @@ class MosquittoTests(ImportCase):
         self.assertIn("passwords:5: ", notes)
 
     def test_local_clients_need_a_rule_for_statistics(self):
-        core = Core(self.mosquitto(SECURED, "pattern #")[0])
-        session = core.guest().connection.session
-        session.peer.local = True
-        self.assertRaises(Denied, SystemTopics(core.hub, lambda: "1", {}).subscribe, session, True)
+        def subscribe(config):
+            core = Core(config)
+            session = core.guest().connection.session
+            session.peer.local = True
+            SystemTopics(core.hub, lambda: "1", {}).subscribe(session, True)
+
+        subscribe(Config())
+        self.assertRaises(Denied, subscribe, self.mosquitto(SECURED, "pattern #")[0])
 
     def test_websocket_listener_accepts_only_mqtt(self):
         (listener,) = self.mosquitto(SECURED + "protocol websockets")[0].listeners

@@ -108,6 +108,13 @@ class FilterTests(SynchronousTestCase):
         (session,) = restarted.core.hub.sessions.values()
         self.assertEqual(session.subscriptions, {})
 
+    def test_overlapping_permissions_do_not_repeat_a_retained_message(self):
+        node = MqttNode(core=Core(CONFIG, self.PERMIT))
+        sender, topics = node.connected("b"), ["home/door", "home/status", "pump/status"]
+        for topic in topics:
+            sender.publish(topic, b"kept", retain=True)
+        self.assertEqual(sorted(each.topic for each in node.connected("a").subscribe("#")), topics)
+
     SEGMENTS = st.lists(st.sampled_from(("a", "b", "*")), max_size=3)
     PATTERNS = st.tuples(SEGMENTS, st.sampled_from(("a", "b", "*", "**"))).map(lambda p: ".".join([*p[0], p[1]]))
 
