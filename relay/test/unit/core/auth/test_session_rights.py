@@ -323,7 +323,7 @@ class StoredSessionTests(SynchronousTestCase):
         core.ahead = at
         self.node = Credentials(self.directory, core)
         self.node.reload(**auth)
-        self.mqtt = MqttNode(self.disk, at, core)
+        self.mqtt = MqttNode(self.disk, core=core)
 
     def device(self, credential):
         client = self.mqtt.client("d", clean=False, user="dev", password=credential.encode())
