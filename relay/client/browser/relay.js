@@ -998,15 +998,14 @@ export class Client extends EventTarget {
 
   /** Subscribes in the current session, and resolves with the body of the reply. */
   async _subscribe(pattern, entry) {
-    let { options } = entry;
-    const renews = typeof options.token === "function";
-    if (renews) {
-      const { since, last, since_time, retained } = options;
-      const token = await options.token();
-      // Another listener may have joined in the meantime, and this request must not undo its options.
-      options = { ...entry.options, since, last, since_time, retained, token };
-      if (this.subscriptions.get(pattern) !== entry) return {}; // It was unsubscribed in the meantime.
-    }
+    const { since, last, since_time, retained, token: source } = entry.options;
+    const renews = typeof source === "function";
+    const token = renews ? await source() : source;
+    // One request at a time: the server cancels a subscribe that is still reading the history when the next arrives.
+    while (entry.pending) await entry.pending;
+    if (this.subscriptions.get(pattern) !== entry) return {}; // It was unsubscribed in the meantime.
+    // Another listener may have joined in the meantime, and this request must not undo its options.
+    const options = { ...entry.options, since, last, since_time, retained, token };
     const session = this.positions.session;
     const body = this.positions.options(pattern, options, entry.session !== session);
     const onReply = (reply) => {
@@ -1016,7 +1015,10 @@ export class Client extends EventTarget {
       const left = reply.body?.expires_in_ms;
       if (renews && left !== undefined) this._renewToken(pattern, entry, Math.max(left - TOKEN_EARLY_MS, left / 2));
     };
-    return (await this._request({ kind: "subscribe", name: pattern, body }, { onReply })).body ?? {};
+    const request = this._request({ kind: "subscribe", name: pattern, body }, { onReply });
+    const done = () => (entry.pending = null);
+    entry.pending = request.then(done, done);
+    return (await request).body ?? {};
   }
 
   /** Subscribes again with a new token after `delayMs`, and keeps trying until the server accepts or ends it. */

@@ -69,6 +69,15 @@ const checks = {
     await until("the event arrives", () => values.length === 1);
   },
 
+  async "listeners that join together send one subscribe request at a time"(ann) {
+    const directions = [];
+    ann.onframe = (direction, text) => {
+      if (["subscribe", "reply"].includes(JSON.parse(text).kind)) directions.push(direction);
+    };
+    await Promise.all([ann.subscribe("kept.both"), ann.subscribe("kept.both", null, { presence: true })]);
+    assert.deepEqual(directions, ["out", "in", "out", "in"]);
+  },
+
   async "a subscription that a new session refuses is ended"(ann) {
     let failure;
     await ann.subscribe("closed", null, { onEnd: (error) => (failure = error) });
