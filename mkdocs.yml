@@ -6,6 +6,8 @@ dev_addr: 127.0.0.1:8001
 use_directory_urls: false
 hooks: [docs/.site/hooks.py]
 extra_css: [site.css]
+exclude_docs: |
+  node_modules/
 not_in_nav: |
   /examples/
   /repository/

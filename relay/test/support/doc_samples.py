@@ -62,7 +62,8 @@ class Sample:
 
 def pages() -> list[Path]:
     """Return the pages of the manual; an installed package has none."""
-    return sorted(DOCS.rglob("*.md"))
+    installed = {"node_modules", ".venv", ".pytest_cache"}  # Running an example leaves other projects' files in these.
+    return sorted(page for page in DOCS.rglob("*.md") if installed.isdisjoint(page.relative_to(DOCS).parts))
 
 
 def samples(page: Path) -> Iterator[Sample]:

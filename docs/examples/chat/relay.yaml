@@ -1,0 +1,18 @@
+listeners:
+  - name: web
+    address: tcp:8080:interface=127.0.0.1
+    protocols: [http, websocket]
+    http: {demo: false}           # relay's own demo page is not needed
+    websocket:
+      origins: ["http://127.0.0.1:*", "http://localhost:*"]   # the pages that may connect
+
+auth:
+  order: [jwt]                    # every client needs a token
+  jwt:
+    - algorithms: [HS256]
+      secret: {env: TOKEN_KEY}
+      permissions: {}             # a token allows only what it lists
+
+channels:
+  - pattern: "room.*"
+    history: {kind: durable, messages_max: 10000, age_s_max: 2592000}   # 30 days

@@ -1,0 +1,190 @@
+"""Tests for the tutorial and its chat application, ``docs/examples/chat``."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+import uuid
+from pathlib import Path
+
+from selenium.common.exceptions import TimeoutException
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bench.ports import free_port
+from relay.test.support.doc_samples import DOCS, samples
+from relay.test.support.paths import EXAMPLES
+from relay.test.support.requirements import require
+from relay.test.support.servers import browsers, npm
+from relay.test.support.servers.node_process import inherited
+
+CHAT = EXAMPLES / "chat"
+PAGES = sorted((DOCS / "getting-started").glob("tutorial*.md"))
+PACKAGES = npm.REACT | npm.TYPESCRIPT | npm.VITE
+TIMEOUT_S = 120
+
+
+def copy_example(target):
+    """Copy the example without the files that running it leaves behind."""
+    generated = [line.rstrip("/") for line in (CHAT / ".gitignore").read_text().split()]
+    shutil.copytree(CHAT, target, ignore=shutil.ignore_patterns(*generated, ".ruff_cache"))
+
+
+def contents(directory):
+    return {str(each.relative_to(directory)): each.read_text() for each in directory.rglob("*") if each.is_file()}
+
+
+class TutorialCase(SynchronousTestCase):
+    def setUp(self):
+        require("docs")
+        self.scratch = Path(tempfile.mkdtemp(prefix="relay-tutorial-"))
+        self.addCleanup(shutil.rmtree, self.scratch)
+        self.project = self.scratch / "example"
+        copy_example(self.project)
+
+
+class PageTests(TutorialCase):
+    def test_following_the_pages_recreates_the_example(self):
+        """The first page's commands and the files that the pages show add up to the example, byte for byte."""
+        [commands] = [
+            each.code for page in PAGES for each in samples(page) if each.language == "sh" and "mkdir" in each.code
+        ]
+        commands = commands.replace("~/src/relay", shlex.quote(str(DOCS.parent)))
+        subprocess.run(["sh", "-ec", commands], cwd=self.scratch, check=True)
+        for page in PAGES:
+            for name, code in list(samples(page))[-1].setup.files:
+                self.assertIn(f"`{name}`:\n\n<!-- file {name} -->", page.read_text(), "the reader must see the name")
+                (self.scratch / "chat" / name).write_text(code)
+        built, example = contents(self.scratch / "chat"), contents(self.project)
+        del example["README.md"]
+        self.assertEqual(sorted(built), sorted(example))
+        for name, text in example.items():
+            self.assertEqual(built[name], text, name)
+
+    def test_pages_have_no_unchecked_code(self):
+        for page in PAGES:
+            pattern = r"^(.*)\n```(?:python|tsx?|ini)$"
+            for before in re.findall(pattern, page.read_text(), re.MULTILINE):
+                self.assertRegex(before, "^<!-- file ", page.name)
+
+    def test_package_json_has_the_versions_that_are_tested(self):
+        package = json.loads((CHAT / "web" / "package.json").read_text())
+        wanted = package["dependencies"] | package["devDependencies"]
+        self.assertEqual(wanted, PACKAGES | {"relay-messaging": "file:../vendor/relay-messaging.tgz"})
+        self.assertEqual(package["scripts"]["build"], "tsc --strict && vite build")
+
+
+class ApplicationTests(TutorialCase):
+    def spawn(self, name, *command):
+        """Start a program in the project, with its output in the file ``name``."""
+        with (self.scratch / name).open("w") as log:
+            process = subprocess.Popen(
+                command, cwd=self.project, env=inherited(), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+        self.addCleanup(process.wait, TIMEOUT_S)
+        self.addCleanup(process.terminate)
+        return process
+
+    def output(self, name):
+        return (self.scratch / name).read_text()
+
+    def install(self):
+        """Provide what ``./install`` would, from this environment and the npm cache, because it takes minutes."""
+        npm.install(self.project / "web", PACKAGES)
+        python = self.project / ".venv" / "bin" / "python"
+        python.parent.mkdir(parents=True)
+        python.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n')
+        python.chmod(0o755)
+
+    def browser(self):
+        tab = browsers.Tab()
+        self.addCleanup(tab.close)
+        return tab
+
+    def expect(self, tab, css, texts):
+        """Wait until the elements that match ``css`` have exactly these texts."""
+        with contextlib.suppress(TimeoutException):
+            tab.wait(lambda: tab.texts(css) == texts)
+        self.assertEqual(tab.texts(css), texts, self.output("start"))
+
+    def sign_in(self, tab, user):
+        tab.driver.get(self.url)
+        self.expect(tab, ".sign-in a", ["ann", "bob", "cleo"])
+        tab.one(f"a[href='?user={user}']").click()
+        self.expect(tab, "[role=status]", ["connected"])
+
+    def say(self, tab, text):
+        tab.one("form input").send_keys(text + "\n")
+        tab.wait(lambda: tab.one("form input").get_property("value") == "")
+
+    def post(self, user, room, text):
+        body = json.dumps({"id": str(uuid.uuid4()), "text": text}).encode()
+        headers = {"Content-Type": "application/json", "X-Demo-User": user}
+        request = urllib.request.Request(f"{self.url}api/rooms/{room}/messages", body, headers)
+        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=TIMEOUT_S).close()
+
+    def test_two_users_chat(self):
+        """``./start`` type-checks, builds and runs the application, two browsers use it, and its own tests pass."""
+        require("npm", "chromedriver")
+        self.install()
+        ports = free_port(), free_port()
+        self.url = f"http://127.0.0.1:{ports[0]}/"
+        start = self.spawn("start", "./start", f"--port={ports[0]}", f"--relay-port={ports[1]}")
+        tests = self.spawn("pytest", sys.executable, "-m", "pytest", "-W", "error")
+        ann, bob = self.browser(), self.browser()
+        self.assertEqual(tests.wait(TIMEOUT_S), 0, self.output("pytest"))
+        deadline = time.monotonic() + TIMEOUT_S
+        while f"The chat is at {self.url}" not in self.output("start"):
+            self.assertTrue(start.poll() is None and time.monotonic() < deadline, self.output("start"))
+            time.sleep(0.1)
+
+        # History comes in pages of 20.
+        earlier = [f"message {number}" for number in range(25)]
+        for text in earlier:
+            self.post("cleo", "general", text)
+        self.sign_in(ann, "ann")
+        self.expect(ann, ".messages li p", earlier[5:])
+        older = ann.one(".messages > button")
+        ann.driver.execute_script("arguments[0].scrollIntoView()", older)  # WebDriver cannot scroll a reversed column.
+        older.click()
+        self.expect(ann, ".messages li p", earlier)
+        self.expect(ann, ".messages > button", [])
+
+        # A mention waits for a user who is offline.
+        ann.one("nav button:nth-of-type(2)").click()
+        self.expect(ann, ".messages > p", ["No messages yet."])
+        self.expect(ann, ".online li", ["ann"])
+        self.say(ann, "@bob <b>ready</b>?")
+        self.sign_in(bob, "bob")
+        self.expect(bob, "nav button", ["# general", "# design"])
+        self.expect(bob, ".mentions button", ["ann in #design @bob <b>ready</b>?"])
+        bob.one(".mentions button").click()
+        self.expect(bob, ".mentions button", [])
+
+        # Both see each other, and each other's messages.
+        self.expect(bob, ".messages li p", ["@bob <b>ready</b>?"])
+        self.say(bob, "Yes, @ann")
+        for tab in (ann, bob):
+            self.expect(tab, ".online li", ["ann", "bob"])
+            self.expect(tab, ".messages li p", ["@bob <b>ready</b>?", "Yes, @ann"])
+        self.expect(ann, ".mentions span", ["Yes, @ann"])
+        bob.one("nav button").click()
+        self.expect(ann, ".online li", ["ann"])
+        self.assertEqual(ann.complaints() + bob.complaints(), [])
+
+        for tab in (ann, bob):
+            tab.driver.get("about:blank")
+        start.send_signal(signal.SIGINT)
+        self.assertEqual(start.wait(TIMEOUT_S), 0, self.output("start"))
+        self.assertNotIn("Traceback", self.output("start"))
+        for port in ports:
+            socket.create_server(("127.0.0.1", port)).close()  # This fails if a server is still listening.
