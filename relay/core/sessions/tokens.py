@@ -80,19 +80,22 @@ class TokenIndex:
         warning_s = self._hub.config.auth.expiry_warning_s
         if paced:
             warning_s = min(warning_s, left_s / 2)
+        deadline = self._hub.wheel.clock.seconds() + left_s
         if left_s > warning_s:
-            session.expiry = self._hub.wheel.after(left_s - warning_s, lambda: self._warn(session, warning_s))
+            session.expiry = self._hub.wheel.after(left_s - warning_s, lambda: self._warn(session, warning_s, deadline))
         else:
-            self._warn(session, left_s)
+            self._warn(session, left_s, deadline)
 
     def _cancel_timer(self, session: Session) -> None:
         if session.expiry is not None:
             session.expiry.cancel()
             session.expiry = None
 
-    def _warn(self, session: Session, left_s: float) -> None:
+    def _warn(self, session: Session, left_s: float, deadline: float) -> None:
+        """Ask for new credentials. The expiry is timed by ``deadline``, so that a late request does not delay it."""
         session.send(write(kinds.REFRESH, {"expires_in_ms": int(left_s * 1000)}))
-        session.expiry = self._hub.wheel.after(left_s, lambda: self._close_expired(session))
+        wheel = self._hub.wheel
+        session.expiry = wheel.after(max(0.0, deadline - wheel.clock.seconds()), lambda: self._close_expired(session))
 
     def _close_expired(self, session: Session) -> None:
         session.close(kinds.EXPIRED, "the credentials have expired")

@@ -90,7 +90,7 @@ class InboundPublishes:
             at += 1
         payload = data[at:end]
         codec = kinds.TEXT
-        if not payload.isascii() or payload[:1] in MAYBE_JSON:
+        if not payload.isascii() or payload[:1] in MAYBE_JSON or 0 in payload:
             codec = codec_of(payload, wire.NONE)
         return Message(kinds.PUBLISH, name, payload, codec, flags, self._ask(1, id_) if id_ else 0)
 

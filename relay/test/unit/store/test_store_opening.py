@@ -183,9 +183,9 @@ class OpenTests(FileCase):
         self.assertEqual(os.stat(self.path).st_mode & 0o077, 0)
 
     async def test_affected_versions(self) -> None:
-        """The start warns of a SQLite that loses pages, and of no other."""
+        """The start notes a SQLite that loses pages, and of no other."""
         told: list[str] = []
-        self.patch(sqlite.log, "warn", lambda text, **fields: told.append(text.format(**fields)))
+        self.patch(sqlite.log, "debug", lambda text, **fields: told.append(text.format(**fields)))
         affected = ["3.7.0", "3.40.1", "3.44.5", "3.45.0", "3.50.6", "3.51.2"]
         for version in [*affected, "3.44.6", "3.50.7", "3.51.3", "3.53.0", "4.0.0"]:
             self.patch(sqlite3, "sqlite_version", version)
@@ -201,4 +201,5 @@ class OpenTests(FileCase):
         before = resource.getrusage(resource.RUSAGE_SELF).ru_oublock
         self.assertEqual(len((await self.page(store, limit=1000)).publications), 84)
         self.assertEqual(len(await self.load(store)), 84)
-        self.assertEqual(resource.getrusage(resource.RUSAGE_SELF).ru_oublock, before)
+        # The count covers the whole process. A temporary file would take 8 MB, which is 16,000 blocks.
+        self.assertLess(resource.getrusage(resource.RUSAGE_SELF).ru_oublock - before, 200)

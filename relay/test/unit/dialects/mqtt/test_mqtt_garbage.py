@@ -93,7 +93,7 @@ class Parsing(SynchronousTestCase):
 
     @given(
         st.sampled_from(("a", "a/b.c", "é/*", "x" * 200)),
-        st.one_of(st.binary(max_size=20), st.sampled_from((b"", b"hi", b'{"a":1}', b"[1", "é".encode(), b"{}"))),
+        st.one_of(st.binary(max_size=20), st.sampled_from((b"", b"hi", b'{"a":1}', b"[1", "é".encode(), b"{}", b"\0"))),
         st.integers(0, 1), LEVELS,
     )  # fmt: skip
     @runs(200)

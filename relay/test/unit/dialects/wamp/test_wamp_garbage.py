@@ -85,10 +85,11 @@ class Again(SynchronousTestCase):
 class Keys(SynchronousTestCase):
     """What JSON cannot say."""
 
-    def test_non_string_map_keys_are_refused(self) -> None:
-        """A map in args whose keys are no texts is refused as other broken messages are."""
-        args = msgspec.Raw(msgspec.msgpack.encode([{(1, 2): 3}]))
-        self.assertRaises(RemoteProtocolError, serializers.MSGPACK.body, args, msgspec.Raw(b""))
+    def test_non_string_map_keys_become_json_text(self) -> None:
+        """JSON receivers get such a key as text, and the original is kept for MessagePack receivers."""
+        args = msgspec.msgpack.encode([{(1, 2): 3}])
+        body, _, original = serializers.MSGPACK.body(msgspec.Raw(args), msgspec.Raw(b""))
+        self.assertEqual((body, original), (b'{"[1,2]":3}', b"\x91" + args))
 
 
 class Behind(SynchronousTestCase):
