@@ -88,7 +88,7 @@ class RightsMachine(RuleBasedStateMachine):
         self.core.ahead = at
         self.node = Credentials(self.directory, self.core)
         self.configure()
-        self.mqtt = MqttNode(self.disk, at, self.core)
+        self.mqtt = MqttNode(self.disk, core=self.core)
 
     def configure(self):
         self.node.reload(jwt=issuer(secret=self.secret, permissions=self.defaults), expiry_warning_s=0)
