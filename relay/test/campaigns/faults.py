@@ -4,13 +4,16 @@
         every fault in turn, in an order determined by --seed
     python -m relay.test.campaigns.faults --rounds 200 --how kill-leader
         only these faults (comma-separated)
+    python -m relay.test.campaigns.faults --rounds 0 --leader-kills 50 --acknowledged 1000000 --batched-rate 2000
+        every fault once, 50 leader kills, and further rounds until a million messages are acknowledged
     python -m relay.test.campaigns.faults --list
         list the faults
 
 After each round the fault is repaired, and the campaign checks that no acknowledged write is lost, that all nodes
 report the same history and state, that each key is linearizable, and that each term has one leader. ``faults_ledger``
-checks that acknowledged messages are stored once and reach subscribers without gaps. After the last round, the nodes'
-logs are compared entry by entry.
+checks that acknowledged messages are stored once and in order, and reach subscribers without gaps, and ``faults_mqtt``
+does the same for MQTT. Every node must become ready again. After the last round, the nodes' logs are compared entry by
+entry.
 
 For each fault, the report gives counts and three recovery times: until a new write is acknowledged, until a new
 publication is acknowledged in each Raft group, and until a reconnected subscriber has caught up. The exit status is 1
@@ -22,6 +25,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import json
 import math
 import os
@@ -31,14 +35,16 @@ import sys
 import time
 import traceback
 from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from relay.errors import RelayError
 from relay.test.campaigns.faults_clients import Traffic
-from relay.test.campaigns.faults_cluster import FaultCluster
+from relay.test.campaigns.faults_cluster import FaultCluster, cancel
 from relay.test.campaigns.faults_kinds import FAULTS, Fault
 from relay.test.campaigns.faults_logs import log_differences
 from relay.test.campaigns.faults_messages import Messages
+from relay.test.campaigns.faults_mqtt import MqttDevices
 from relay.test.campaigns.faults_scene import Scene
 from relay.test.support.requirements import missing
 from relay.test.support.servers.cluster_processes import keep_logs
@@ -47,7 +53,11 @@ SAME: Final = ("revision", "keys", "bytes", "leases", "sessions", "applied", "vo
 """What all nodes say of themselves once they are level."""
 TIMES: Final = {"": "write", "publish_": "publish", "back_": "back"}
 """How the figures of each time begin, and what the table calls it."""
-OF_MESSAGES: Final = ("publications", "puts", "not_done", "unknown", "delivered_again", "lost", "doubled", "gaps")
+OF_MESSAGES: Final = (
+    "publications", "puts", "in_memory", "reads", "stale_reads", "not_done", "unknown", "delivered_again",
+    "memory_resets", "lost", "doubled", "gaps", "out_of_order", "not_linearizable",
+)  # fmt: skip
+OF_MQTT: Final = ("acknowledged", "lost", "doubled", "out_of_order")
 LOOK_S: Final = 0.05
 LEVEL_S: Final = 60.0
 
@@ -61,6 +71,7 @@ class Campaign:
         self.skipped: dict[str, str] = {}
         self.times_s: dict[str, dict[str, list[float]]] = defaultdict(lambda: {each: [] for each in TIMES})
         self.of_messages: Counter[str] = Counter()
+        self.of_mqtt: Counter[str] = Counter()
         self.rounds: Counter[str] = Counter()
         self.counts: dict[str, Counter[str]] = defaultdict(Counter)
         self.problems: list[str] = []
@@ -69,36 +80,47 @@ class Campaign:
     async def run(self) -> dict[str, Any]:
         """The figures."""
         begun = time.monotonic()
-        chosen = self._chosen()
-        cluster = FaultCluster(namespaces="network" not in self.skipped, profile=self.options.profile)
+        options, plan = self.options, self.plan()
+        cluster = self.create_cluster()
         urls = {node: each.url for node, each in cluster.nodes.items()}
-        traffic = Traffic(urls, self.options.workers, self.options.seed)
-        messages = Messages(traffic.urls, self.options.rate, self.options.seed)
-        self.of_messages = messages.ledger.counts
-        looking = asyncio.create_task(self._look(cluster))
+        traffic = Traffic(urls, options.workers, options.seed)
+        messages = Messages(cluster, traffic.urls, options.rate, options.batched_rate, options.seed)
+        devices = MqttDevices(cluster, options.rate)
+        self.of_messages, self.of_mqtt = messages.ledger.counts, devices.ledger.counts
+        looking = asyncio.create_task(self._look(cluster, traffic))
         try:
             cluster.start()
-            await cluster.leader()
+            await cluster.healthy()
             await traffic.open()
-            for number, fault in enumerate(chosen):
-                await self._round(number, fault, cluster, traffic, messages)
-                if self.problems or (self.options.seconds and time.monotonic() - begun > self.options.seconds):
+            for number, fault in enumerate(plan):
+                await self._round(number, fault, cluster, traffic, messages, devices)
+                if self.problems or (options.seconds and time.monotonic() - begun > options.seconds):
                     break
-        except (TimeoutError, RelayError) as error:
+        except (TimeoutError, RelayError, asyncio.CancelledError) as error:  # a signal also ends with a report
             done, frames = self.rounds.total(), traceback.extract_tb(error.__traceback__)
             where = " > ".join(each.name for each in frames if "faults" in each.filename)
             self.problems.append(f"after {done} rounds, in {where}: {error!r}")
         finally:
-            looking.cancel()
-            await traffic.close()
-            await messages.close()
+            closed = await asyncio.gather(
+                cancel([looking]), traffic.close(), messages.close(), devices.close(), return_exceptions=True
+            )
+            self.problems += [f"a client failed: {each!r}" for each in closed if each is not None]
             if self.problems:
                 keep_logs("faults", {each.node: each.log for each in (*cluster.nodes.values(), *cluster.retired)})
             await self._end(cluster)
         return self._figures(time.monotonic() - begun)
 
-    def _chosen(self) -> list[Fault]:
-        """The faults of all rounds, without those that cannot be here."""
+    @property
+    def acknowledged(self) -> int:
+        """The number of durable publications and puts that were acknowledged so far."""
+        return self.of_messages["publications"] + self.of_messages["puts"] + self.of_mqtt["acknowledged"]
+
+    def create_cluster(self) -> FaultCluster:
+        """Create the cluster, without starting it."""
+        return FaultCluster(namespaces="network" not in self.skipped, profile=self.options.profile)
+
+    def plan(self) -> Iterable[Fault]:
+        """Return the fault of each round, leaving out those that this machine does not permit."""
         why = {
             "network": "--no-namespaces" if self.options.no_namespaces else missing("namespaces"),
             "strace": missing("strace"),
@@ -107,29 +129,45 @@ class Campaign:
         self.skipped = {need: reason for need, reason in why.items() if reason}
         names = self.options.how.split(",") if self.options.how else list(FAULTS)
         possible = [FAULTS[name] for name in names if FAULTS[name].needs not in self.skipped]
+        rounds, kill = self.options.rounds or len(possible), FAULTS["kill-leader"]
         chosen: list[Fault] = []
-        while possible and len(chosen) < self.options.rounds:
+        while possible and len(chosen) < rounds:
             chosen += self.dice.sample(possible, len(possible))
-        return chosen[: self.options.rounds]
+        del chosen[rounds:]
+        for _ in range(self.options.leader_kills - chosen.count(kill)):
+            chosen.insert(self.dice.randrange(len(chosen) + 1), kill)
+        return self._extended(chosen, kill)
+
+    def _extended(self, chosen: list[Fault], filler: Fault) -> Iterator[Fault]:
+        yield from chosen
+        while self.acknowledged < self.options.acknowledged:
+            yield filler
 
     async def _round(
-        self, number: int, fault: Fault, cluster: FaultCluster, traffic: Traffic, messages: Messages
-    ) -> None:
+        self, number: int, fault: Fault, cluster: FaultCluster, traffic: Traffic, messages: Messages,
+        devices: MqttDevices,
+    ) -> None:  # fmt: skip
         begun = time.monotonic()
-        await messages.begin()
+        await asyncio.gather(messages.begin(), devices.begin())
         leader = await cluster.leader()
         starts = {node: len(watcher.events) for node, watcher in traffic.watchers.items()}
         gone = {node: watcher.gone for node, watcher in traffic.watchers.items()}
         traffic.begin(f"r{number}.")
         scene = Scene(cluster, traffic, messages, self.dice, leader, self.options.hold)
         await scene.before()
-        await fault.run(scene)
-        cluster.start()
-        await cluster.leader()
-        await scene.wait(lambda: scene.published_s() is not None, "no publication was acknowledged after the fault")
-        mended = time.monotonic()
-        _, of_messages = await asyncio.gather(traffic.quiesce(), messages.end())
-        problems = scene.problems + of_messages + await self._compare(cluster, traffic, starts, gone)
+        try:
+            await fault.run(scene)
+            cluster.start()
+            await cluster.leader()
+            await scene.wait(lambda: scene.published_s() is not None, "no publication was acknowledged after the fault")
+            await cluster.healthy()
+            mended = time.monotonic()
+            _, of_messages, of_mqtt = await asyncio.gather(traffic.quiesce(), messages.end(), devices.end())
+        finally:
+            self.problems += [f"round {number}, {fault.name}: {each}" for each in scene.problems]
+            for cleanup in scene.cleanups:
+                await cleanup()
+        problems = of_messages + of_mqtt + await self._compare(cluster, traffic, starts, gone)
         problems += [each for node in cluster.nodes.values() for each in node.mistakes()]
         counts = self.counts[fault.name]
         counts.update(traffic.record.counts())
@@ -148,10 +186,13 @@ class Campaign:
             shown = "-" if took_s is None else f"{took_s * 1000:.0f} ms"
             nodes = f"leader {scene.leader.node}, follower {scene.follower.node}"
             lasted = f"{mended - begun:.1f} s, and {time.monotonic() - mended:.1f} s to drain and compare"
-            print(f"round {number}: {fault.name}, {nodes}: {shown}; {lasted}", flush=True)
+            total = f"{self.acknowledged} acknowledged so far"
+            print(f"round {number}: {fault.name}, {nodes}: {shown}; {lasted}; {total}", flush=True)
         for watcher in traffic.watchers.values():
             watcher.events.clear()
         await traffic.forget(leader if leader in cluster.nodes else max(cluster.nodes))
+        if not gc.isenabled():
+            gc.collect()
 
     # --- what has to be true ----------------------------------------------------------------------------------------
 
@@ -196,13 +237,13 @@ class Campaign:
                 return [f"nodes differ in {SAME}: {seen}"]
             await asyncio.sleep(LOOK_S)
 
-    async def _look(self, cluster: FaultCluster) -> None:
+    async def _look(self, cluster: FaultCluster, traffic: Traffic) -> None:
         """Who leads in which term, as each node says."""
         while True:
             for node in list(cluster.nodes):
                 if node not in cluster.nodes or not cluster.nodes[node].running:
                     continue
-                status = await cluster.status(node)
+                status = await traffic.status(node)
                 if status is not None and status["leader"]:
                     self.leaders[status["term"]].add(status["leader"])
             await asyncio.sleep(LOOK_S)
@@ -235,6 +276,8 @@ class Campaign:
             },
             **{key: totals[key] for key in ("acknowledged", "refused", "not_done", "unknown", "reads", "lost")},
             "messages": {key: self.of_messages[key] for key in OF_MESSAGES},
+            "mqtt": {key: self.of_mqtt[key] for key in OF_MQTT},
+            "durable_messages": self.acknowledged,
             "terms": len(self.leaders),
             "histories_with_a_gap": totals["histories with a gap"],
             "skipped": self.skipped,
@@ -272,27 +315,51 @@ def show(figures: dict[str, Any]) -> None:
 def parser() -> argparse.ArgumentParser:
     """The options."""
     made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("--rounds", type=int, default=20)
+    made.add_argument("--rounds", type=int, default=20, help="0: one for each fault")
     made.add_argument("--how", default="", help="names of faults, with commas; default: all")
+    made.add_argument("--leader-kills", type=int, default=0, help="add kill-leader rounds until there are this many")
+    made.add_argument(
+        "--acknowledged", type=int, default=0, help="keep killing leaders until this many messages are acknowledged"
+    )
+    made.add_argument("--no-namespaces", action="store_true", help="on loopback, without faults of the network")
+    made.add_argument("--list", action="store_true", help="the names of the faults")
+    add_load_options(made)
+    return made
+
+
+def add_load_options(made: argparse.ArgumentParser) -> None:
+    """Add the options that every ``Campaign`` needs."""
     made.add_argument("--seed", type=int, default=1)
     made.add_argument("--seconds", type=float, default=0.0, help="begin no round after so many")
     made.add_argument("--hold", type=float, default=1.0, help="seconds that faults last at most behind the next write")
     made.add_argument("--workers", type=int, default=2, help="clients of each node that write and read all the time")
-    made.add_argument("--rate", type=float, default=600.0, help="durable publications and puts a second, in all")
+    made.add_argument("--rate", type=float, default=600.0, help="single publications and puts a second, in all")
+    made.add_argument("--batched-rate", type=float, default=0.0, help="further publications a second, in batches")
     made.add_argument("--profile", choices=("lan", "wan"), default="lan", help="the nodes' timing")
-    made.add_argument("--no-namespaces", action="store_true", help="on loopback, without faults of the network")
     made.add_argument("--json", action="store_true")
     made.add_argument("--verbose", action="store_true", help="a line for each round")
-    made.add_argument("--list", action="store_true", help="the names of the faults")
-    return made
 
 
-async def _run(options: argparse.Namespace) -> dict[str, Any]:
+async def _run(campaign: Campaign) -> dict[str, Any]:
     """A campaign that leaves nothing behind when it is told to end."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    return await Campaign(options).run()
+    return await campaign.run()
+
+
+def run_and_report(campaign: Campaign) -> int:
+    """Run a campaign, print its results, and return the exit status."""
+    gc.disable()  # Collect only between rounds, so that the pauses do not count as recovery time.
+    try:
+        figures = asyncio.run(_run(campaign))
+    finally:
+        gc.enable()
+    if campaign.options.json:
+        print(json.dumps(figures))
+    else:
+        show(figures)
+    return 0 if figures["ok"] else 1
 
 
 def main(arguments: list[str]) -> int:
@@ -305,12 +372,7 @@ def main(arguments: list[str]) -> int:
     if unknown:
         print(f"no fault is called {', '.join(unknown)}; --list has the names", file=sys.stderr)
         return 2
-    figures = asyncio.run(_run(options))
-    if options.json:
-        print(json.dumps(figures))
-    else:
-        show(figures)
-    return 0 if figures["ok"] else 1
+    return run_and_report(Campaign(options))
 
 
 if __name__ == "__main__":

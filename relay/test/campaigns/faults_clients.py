@@ -8,7 +8,7 @@ import time
 from functools import partial
 from typing import Any, Final
 
-from relay.cli.raft_run import ask
+from relay.cli.raft_run import Answer, ask
 from relay.client.aio import Client, connect
 from relay.errors import Conflict, Gone, NotFound, RelayError
 from relay.test.campaigns.faults_cluster import CLIENT, WAIT_S, patiently
@@ -123,6 +123,13 @@ class Traffic:
     async def forget(self, node: int) -> None:
         """Remove the pairs of the round."""
         await patiently(partial(ask, self._clients[node][0], "delete", prefix=self.prefix))
+
+    async def status(self, node: int) -> Answer | None:
+        """Return the node's view of the first Raft group, or None if it does not respond."""
+        try:
+            return await ask(self._clients[node][0], "status") if node in self._clients else None
+        except RelayError:
+            return None
 
     def untold(self) -> int:
         """How many changes were acknowledged and told by no node yet."""

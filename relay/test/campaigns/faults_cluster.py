@@ -1,12 +1,12 @@
 """The fault campaign's cluster: ``twistd relay`` processes, each in its own network namespace if possible.
 
-Clients connect through Unix sockets, so network faults between the nodes do not affect them. All methods block except
-``leader`` and ``status``.
+Clients connect through Unix sockets, so network faults between the nodes do not affect them.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import shutil
@@ -15,13 +15,15 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from relay.bench.ports import free_port
 from relay.cli.raft_run import Answer
-from relay.client.aio import connect
+from relay.client.aio import Client, connect
+from relay.client.events import History
 from relay.client.options import ClientOptions
 from relay.errors import RelayError
 from relay.test.campaigns.faults_network import Network
@@ -40,10 +42,32 @@ ONCE: Final = ClientOptions(connect_timeout_s=2.0, request_timeout_s=2.0, resume
 CHANNELS: Final = ("kept.0", "kept.1", "kept.2")
 QUEUES: Final = ("jobs.1", "jobs.2", "jobs.3")
 """By their slots, one in each group."""
+MEMORY_CHANNELS: Final = ("recent.0", "recent.1", "recent.2")
+GROUPS: Final = (1, 2, 3, 4)
+"""The Raft groups. The first stores the keys, and the others store channels and queues."""
+KEPT_MAX: Final = 100_000
+"""More messages than a channel gets in one round."""
+DAY_S: Final = 86_400
+JWT_SECRET: Final = "the secret that signs the fault campaign's tokens"
+_KEPT: Final = {"messages_max": KEPT_MAX, "bytes_max": 0, "age_s_max": DAY_S}
+_QUEUE: Final = {"lease_s": 5, "absence_s": 1, "backoff_s_min": 0, "deliveries_max": 1000, "ttl_s": DAY_S}
+_ALLOWED: Final = {name: ["**"] for name in ("publish", "subscribe", "push", "consume")}
 RULES: Final = {
-    "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 50_000, "bytes_max": 0}}],
-    "queues": [{"pattern": "jobs.*", "lease_s": 5, "absence_s": 1, "backoff_s_min": 0, "deliveries_max": 1000}],
+    "channels": [
+        *({"pattern": f"{each}.*", "history": {"kind": "durable", **_KEPT}} for each in ("kept", "still", "devices")),
+        {"pattern": "ballast.*", "history": {"kind": "durable", "messages_max": 1}},
+        {"pattern": "recent.*", "history": {"kind": "memory", **_KEPT}},
+    ],
+    "history": {"recovery_messages_max": KEPT_MAX},
+    "queues": [{"pattern": f"{each}.*", **_QUEUE} for each in ("jobs", "parked")],
+    "auth": {
+        "order": ["jwt", "anonymous"],
+        "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET}],
+        "anonymous": {"permissions": {**_ALLOWED, "call": ["$admin.**", "$raft.**"]}},
+    },
 }
+LISTENERS: Final = {"socket": "relay", "mqtt": "mqtt", "http": "http"}
+"""The protocol of each socket in a node's folder."""
 
 T = TypeVar("T")
 
@@ -58,6 +82,44 @@ async def patiently(asking: Callable[[], Awaitable[T]]) -> T:
             if not (error.temporary or error.outcome == "unknown") or time.monotonic() > until:
                 raise
         await asyncio.sleep(LOOK_S)
+
+
+async def until(condition: Callable[[], bool], *, look_s: float = 0.01, limit_s: float = WAIT_S) -> bool:
+    """Wait until ``condition`` holds, and return False if it does not within ``limit_s``."""
+    until_s = time.monotonic() + limit_s
+    while not condition():
+        if time.monotonic() > until_s:
+            return False
+        await asyncio.sleep(look_s)
+    return True
+
+
+async def cancel(tasks: Iterable[asyncio.Task[None]]) -> None:
+    """Cancel the tasks and wait for them. If one had failed, raise its exception."""
+    tasks = list(tasks)
+    for task in tasks:
+        task.cancel()
+    for result in await asyncio.gather(*tasks, return_exceptions=True):
+        if isinstance(result, Exception):
+            raise result
+
+
+async def read_history(client: Client, channel: str, *, after: int, before: int = 0, reaching: int = 0) -> History:
+    """Read a history as soon as the node has confirmed its copy and has the offset ``reaching``.
+
+    After ``WAIT_S``, return whatever the node has.
+    """
+    until_s = time.monotonic() + WAIT_S
+    while True:
+        page = await patiently(partial(client.history, channel, after=after, before=before, limit=KEPT_MAX))
+        if (not page.stale and page.last >= reaching) or time.monotonic() > until_s:
+            return page
+        await asyncio.sleep(LOOK_S)
+
+
+def rebuilds(log: str) -> list[str]:
+    """Return the lines in which a node reports that a database file is damaged or has diverged."""
+    return [line for line in log.splitlines() if "; rebuilding it" in line]
 
 
 class FaultNode:
@@ -75,6 +137,11 @@ class FaultNode:
         self.port = PORT if cluster.network is not None else free_port()
         self.change: dict[str, Any] = {}
         self.environment: dict[str, str] = {}
+        self.python = sys.executable
+        """The interpreter of the installation that the next start uses."""
+        self.outdated = False
+        """Whether it was last started from another installation."""
+        self._excused = 0
 
     @property
     def url(self) -> str:
@@ -98,9 +165,34 @@ class FaultNode:
         return self.log_file.read_text("utf-8", "replace") if self.log_file.exists() else ""
 
     def mistakes(self) -> list[str]:
-        """The first exception that nobody caught, as its log has it."""
-        found = [line for line in self.log.splitlines() if "Unhandled" in line]
-        return [f"node {self.node} met a mistake: {line[-600:]}" for line in found[:1]]
+        """Return the first unhandled exception in its log, and the first rebuild that no injected damage explains.
+
+        A rebuild repairs a replica that has diverged, which would otherwise hide the bug from all other checks.
+        """
+        log = self.log
+        found = [line for line in log.splitlines() if "Unhandled" in line][:1] + rebuilds(log)[self._excused :][:1]
+        return [f"node {self.node} logged: {line[-600:]}" for line in found]
+
+    def excuse_rebuilds(self) -> None:
+        """Attribute the rebuilds so far to injected damage."""
+        self._excused = len(rebuilds(self.log))
+
+    async def get(self, path: str) -> tuple[int, str]:
+        """Return the status and body of an HTTP request, or 0 and the error if the node does not respond."""
+        try:
+            async with asyncio.timeout(CLIENT.request_timeout_s):
+                reader, writer = await asyncio.open_unix_connection(self.folder / "http")
+                with contextlib.closing(writer):
+                    writer.write(f"GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
+                    head, _, body = (await reader.read()).decode().partition("\r\n\r\n")
+        except OSError as error:
+            return 0, repr(error)
+        return (int(head.split()[1]), body) if head else (0, "the connection was closed")
+
+    async def metric(self, name: str, label: str) -> float:
+        """Return the sum of a metric's samples that have ``label``."""
+        _, text = await self.get("/metrics")
+        return sum(float(line.split()[-1]) for line in text.splitlines() if line.startswith(name) and label in line)
 
     def config(self) -> dict[str, Any]:
         """Its configuration."""
@@ -112,7 +204,10 @@ class FaultNode:
         ]
         base = {
             "data": str(self.data),
-            "listeners": [{"name": "stream", "address": f"unix:{self.folder}/socket", "protocols": ["relay"]}],
+            "listeners": [
+                {"name": name, "address": f"unix:{self.folder}/{name}", "protocols": [protocol]}
+                for name, protocol in LISTENERS.items()
+            ],
             "timing": {"drain_s": 0.2},
             "log": {"level": "info"},
             **RULES,
@@ -133,11 +228,14 @@ class FaultNode:
         """Start it; it is not waited for."""
         file = self.folder / "relay.json"
         file.write_text(json.dumps(self.config()))
-        script = shutil.which("twistd", path=os.path.dirname(sys.executable)) or "twistd"
-        argv = [sys.executable, script, "--nodaemon", "--pidfile=", "relay", f"--config={file}"]
+        script = shutil.which("twistd", path=os.path.dirname(self.python)) or "twistd"
+        self.outdated = self.python != sys.executable
+        argv = [self.python, script, "--nodaemon", "--pidfile=", "relay", f"--config={file}"]
         if self.cluster.network is not None:
             argv = self.cluster.network.inside(self.node, argv)
         environment = inherited() | self.environment
+        if self.outdated:  # neither import this version's code, nor write to the other installation
+            environment |= {"PYTHONPATH": "", "PYTHONDONTWRITEBYTECODE": "1"}
         with self.log_file.open("ab") as log:
             self.process = subprocess.Popen(
                 argv, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
@@ -213,13 +311,36 @@ class FaultCluster:
                 return False
         return True
 
-    async def _ask(self, node: int, procedure: str) -> Answer | None:
+    async def healthy(self) -> None:
+        """Wait until every node is ready and ``cluster.status`` finds no problem. Raises ``TimeoutError``."""
+        until_s = time.monotonic() + WAIT_S
+        while True:
+            answers = {node: await each.get("/readyz") for node, each in self.nodes.items()}
+            found = [f"node {node} is not ready: {text}" for node, (status, text) in answers.items() if status != 200]
+            if not found:
+                status = await self._ask(min(self.nodes), "$admin.cluster.status")
+                if status is not None and status.get("well"):
+                    return
+                found = ["no status"] if status is None else status["troubles"]
+            if time.monotonic() > until_s:
+                raise TimeoutError(f"the cluster is not healthy: {found}")
+            await asyncio.sleep(2 * LOOK_S)
+
+    async def transfer(self, group: int, node: int) -> bool:
+        """Try once to make ``node`` the leader of ``group``, and return whether it is."""
+        shown = await self._ask(node, "$admin.cluster.show") or {"groups": []}
+        leader = next((int(each.get("leader") or 0) for each in shown["groups"] if each["group"] == group), 0)
+        if leader == node or leader not in self.nodes:
+            return leader == node
+        return await self._ask(leader, "$admin.cluster.transfer", group=group, node=node) is not None
+
+    async def _ask(self, node: int, procedure: str, /, **request: int) -> Answer | None:
         try:
             client = await asyncio.wait_for(connect(self.nodes[node].url, options=ONCE), ONCE.connect_timeout_s)
         except (RelayError, TimeoutError):
             return None
         try:
-            answer: Answer = (await client.pull(procedure, {})).value
+            answer: Answer = (await client.pull(procedure, request)).value
         except RelayError:
             return None
         finally:

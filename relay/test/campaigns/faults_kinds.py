@@ -9,15 +9,16 @@ import signal
 import subprocess
 from collections.abc import Awaitable, Callable
 from functools import partial
+from http import HTTPStatus
 from typing import Any, Final
 
 import attrs
 
 from relay.client.aio import connect
-from relay.test.campaigns.faults_cluster import CLIENT, FaultNode
-from relay.test.campaigns.faults_network import Network
+from relay.test.campaigns.faults_cluster import CLIENT, DAY_S, FaultNode
+from relay.test.campaigns.faults_data import TARGETS, flipped_bit, lost_write, lost_writes, wrong_clock
 from relay.test.campaigns.faults_scene import Scene, Strace
-from relay.test.support.faults.settable_clock import SteppedClock
+from relay.test.campaigns.faults_sessions import migrations, revocations
 
 LOSS_PERCENT: Final = 20
 NARROW_BITS_PER_S: Final = 200_000
@@ -62,11 +63,8 @@ async def _terminated(scene: Scene, role: str) -> None:
     node = scene.victim(role)
     scene.strike(partial(node.signal, signal.SIGTERM))
     await scene.hold()
-    status = await node.ended()
-    if status != 0:
-        scene.problems.append(f"node {node.node} was told to end, and did with status {status}")
-        node.kill()
-    scene.problems += [f"{each.name} has lost its session" for each in scene.messages.followers if each.new_sessions]
+    await scene.stopped(node)
+    scene.check_sessions()
     node.start()
 
 
@@ -107,7 +105,7 @@ async def _all_silent(scene: Scene) -> None:
 
 async def _cut(scene: Scene, role: str, ways: str) -> None:
     """``in``: the node hears nobody; ``out``: nobody hears it; ``both``."""
-    network = _network(scene)
+    network = scene.network
     node = scene.victim(role).node
 
     def cut() -> None:
@@ -126,7 +124,7 @@ async def _cut(scene: Scene, role: str, ways: str) -> None:
 
 async def _one_link(scene: Scene) -> None:
     """Leader and one follower do not hear each other, the third hears both."""
-    network, leader, follower = _network(scene), scene.leader.node, scene.follower.node
+    network, leader, follower = scene.network, scene.leader.node, scene.follower.node
 
     def cut() -> None:
         network.cut(leader, follower)
@@ -140,7 +138,7 @@ async def _one_link(scene: Scene) -> None:
 
 
 async def _loss(scene: Scene) -> None:
-    network = _network(scene)
+    network = scene.network
 
     def lose() -> None:
         for node in scene.cluster.nodes:
@@ -155,7 +153,7 @@ async def _loss(scene: Scene) -> None:
 
 async def _narrow(scene: Scene, role: str) -> None:
     with contextlib.ExitStack() as lasting:
-        scene.strike(lambda: lasting.enter_context(_network(scene).narrow(scene.victim(role).node, NARROW_BITS_PER_S)))
+        scene.strike(lambda: lasting.enter_context(scene.network.narrow(scene.victim(role).node, NARROW_BITS_PER_S)))
         await scene.hold(hold_s=SLOW_S)
 
 
@@ -177,30 +175,6 @@ async def _flood(scene: Scene) -> None:
     await scene.hold(hold_s=SLOW_S)
     flooding.cancel()
     await asyncio.gather(*(client.close() for client in clients))
-
-
-async def _clock(scene: Scene) -> None:
-    """A node whose clock is an hour ahead of the others' or behind them leads for a while."""
-    node = scene.leader
-    clock = SteppedClock(node.folder)
-    clock.set(scene.dice.choice((-HOUR_S, HOUR_S)))
-    await _restart(scene, node, {"PYTHONPATH": str(node.folder)})
-    await scene.ask_leader(list(scene.cluster.nodes), "transfer", node.node)
-    scene.strike(lambda: None)
-    await scene.hold(hold_s=SLOW_S)
-    await _restart(scene, node, {})
-
-
-async def _restart(scene: Scene, node: FaultNode, environment: dict[str, str]) -> None:
-    await _stop(scene, node)
-    node.environment = environment
-    node.start()
-    await scene.cluster.leader()
-
-
-def _network(scene: Scene) -> Network:
-    assert scene.cluster.network is not None, "asked for where there are no namespaces"
-    return scene.cluster.network
 
 
 # --- disks ----------------------------------------------------------------------------------------------------------
@@ -263,6 +237,10 @@ async def _full(scene: Scene, role: str) -> None:
         scene.problems.append(f"node {node.node} wrote on, though its disk is full")
     scene.strike(lambda: None)  # from here: the log takes nothing more
     await scene.hold()
+    if node.running:
+        await scene.reports(node, "disk")
+        if (await node.get("/readyz"))[0] == HTTPStatus.OK:
+            scene.problems.append(f"node {node.node} is ready, though its disk is full")
     filling.cancel()
     ballast.unlink()
     if not node.running:
@@ -310,7 +288,7 @@ async def _bulk_until_full(scene: Scene, node: FaultNode) -> bool:
 
 async def _to_small_disk(scene: Scene, node: FaultNode) -> None:
     aside = node.folder / "aside"
-    await _stop(scene, node)
+    await scene.stop(node)
     node.data.rename(aside)
     node.data.mkdir()
     size = sum(path.stat().st_size for path in aside.rglob("*") if path.is_file()) + ROOM_BYTES
@@ -322,7 +300,7 @@ async def _to_small_disk(scene: Scene, node: FaultNode) -> None:
 
 async def _from_small_disk(scene: Scene, node: FaultNode) -> None:
     aside = node.folder / "aside"
-    await _stop(scene, node)
+    await scene.stop(node)
     await asyncio.to_thread(shutil.copytree, node.data, aside)
     await _command("umount", str(node.data))
     node.data.rmdir()
@@ -332,13 +310,6 @@ async def _from_small_disk(scene: Scene, node: FaultNode) -> None:
 
 async def _command(*argv: str) -> None:
     await asyncio.to_thread(subprocess.run, argv, check=True)
-
-
-async def _stop(scene: Scene, node: FaultNode) -> None:
-    node.signal(signal.SIGTERM)
-    if await node.ended() != 0:
-        scene.problems.append(f"node {node.node} did not end as told")
-        node.kill()
 
 
 # --- data directories and files -------------------------------------------------------------------------------------
@@ -442,7 +413,15 @@ FAULTS: Final[dict[str, Fault]] = {
         Fault("loss", _loss, "network"),
         *_of_both("narrow", _narrow, "network"),
         Fault("flood-leader", _flood),
-        Fault("clock-leader", _clock),
+        Fault("migrate-transfer", partial(migrations, kill=False)),
+        Fault("migrate-kill", partial(migrations, kill=True)),
+        Fault("revoke-cut", revocations, "network"),
+        Fault("clock-ahead", partial(wrong_clock, offsets_s=[3 * DAY_S])),
+        Fault("clock-behind", partial(wrong_clock, offsets_s=[-3 * DAY_S])),
+        Fault("clock-leader", partial(wrong_clock, offsets_s=[0, HOUR_S, -HOUR_S, 3 * DAY_S])),
+        *(Fault(f"flip-{kind}", partial(flipped_bit, names=names)) for kind, names in TARGETS.items()),
+        *(Fault(f"lost-write-{kind}", partial(lost_write, names=names)) for kind, names in TARGETS.items()),
+        Fault("lost-writes", lost_writes),
         *_of_both("full", _full, "mount"),
         *_of_both("sync-fails", _failing_sync, "strace"),
         *_of_both("sync-slow", _slow_sync, "strace"),

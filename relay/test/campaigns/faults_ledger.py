@@ -5,6 +5,10 @@
 3. A subscriber receives the history without gaps or duplicates.
 4. A settled message is not redelivered in a later round.
 5. A running node always replies, even if only with an error.
+6. Channels and queues are linearizable (see ``faults_order``).
+
+An in-memory history may be lost, but must then get a new epoch. Each epoch counts as a channel of its own, and a
+subscriber may skip offsets only if it is told so.
 
 Each message's value is a unique number. The record spans all rounds, because a message with an unknown outcome may be
 stored later.
@@ -16,8 +20,13 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import Final
 
+from relay.test.campaigns.faults_order import OrderChecker, Position
+
 SHOWN_MAX: Final = 5
 """Problems of a kind that are named."""
+
+FENCE: Final = 0
+"""The value of publications that only mark where a round begins or ends."""
 
 Stored = tuple[int, int]
 """Offset and number."""
@@ -31,11 +40,14 @@ class Ledger:
         self.problems: list[str] = []
         self.undelivered: set[int] = set()
         """Acknowledged puts that no consumer has got yet."""
+        self.order = OrderChecker(self._wrong)
         self._sent = 0
         self._found: Counter[str] = Counter()
         self._not_done: set[int] = set()
         self._acknowledged: dict[str, list[Stored]] = defaultdict(list)  # and not compared yet
         self._places: dict[int, tuple[str, int]] = {}
+        self._numbers: dict[tuple[str, int], int] = {}  # in this round, by queue or epoch and offset
+        self._offsets: dict[int, int] = {}  # of this round's acknowledged puts
         self._settling: set[int] = set()
         self._settled: set[int] = set()
 
@@ -49,11 +61,46 @@ class Ledger:
         self.counts["publications"] += 1
         self._acknowledged[channel].append((offset, number))
 
-    def put(self, number: int) -> None:
+    def put(self, queue: str, offset: int, number: int) -> None:
         """A put was acknowledged; a consumer may have it already."""
         self.counts["puts"] += 1
+        self._occupy(queue, offset, number)
+        self._offsets[number] = offset
         if number not in self._places:
             self.undelivered.add(number)
+
+    def published_in_memory(self, channel: str, at: Position, number: int) -> None:
+        """Record an acknowledged publication to an in-memory history."""
+        self.counts["in_memory"] += 1
+        self._acknowledged[f"{channel}@{at[0]}"].append((at[1], number))
+        self._occupy(f"{channel}@{at[0]}", at[1], number)
+
+    def followed_in_memory(self, who: str, channel: str, got: Sequence[tuple[Position, int] | None]) -> None:
+        """Check what a subscriber received from an in-memory history. None marks a notice that it missed something."""
+        last: dict[str, int] = {}
+        warned: set[str] = set()  # the epochs in which the next offset may be any later one
+        for each in got:
+            if each is None:
+                warned = set(last)
+                continue
+            (epoch, offset), number = each
+            if number != FENCE:
+                self._occupy(f"{channel}@{epoch}", offset, number)
+                self._store(f"{channel}@{epoch}", offset, number)
+            previous = last.get(epoch, offset - 1)
+            if offset <= previous:
+                self._wrong("out_of_order", f"{who} got {offset} of {channel} after {previous}")
+            elif offset > previous + 1 and epoch not in warned:
+                self._wrong("gaps", f"{who} got {offset} of {channel} after {previous}, without notice")
+            last[epoch] = max(offset, previous)
+            warned.discard(epoch)
+
+    def history_in_memory(self, channel: str, epoch: str, stored: Sequence[Stored]) -> None:
+        """Compare the current epoch of an in-memory history with what was acknowledged, and drop the earlier ones."""
+        self.history(f"{channel}@{epoch}", stored)
+        for name in [each for each in self._acknowledged if each.startswith(f"{channel}@")]:
+            self.counts["memory_resets"] += 1
+            del self._acknowledged[name]
 
     def failed(self, number: int, outcome: str) -> None:
         """It was not acknowledged."""
@@ -67,9 +114,12 @@ class Ledger:
         """It was sent, the connection stood, and its client waited in vain."""
         self._wrong("unanswered", f"the {what} of {number} was never answered")
 
-    def delivered(self, queue: str, offset: int, number: int) -> None:
-        """A consumer has got it."""
+    def delivered(self, queue: str, offset: int, number: int, *, ordered: bool = False) -> None:
+        """A consumer has got it. ``ordered``: it has the queue's ordering key."""
         self.undelivered.discard(number)
+        self._occupy(queue, offset, number)
+        if ordered and number not in self._places:
+            self.order.dequeued(queue, offset)
         self.counts["delivered_again"] += self._places.get(number) == (queue, offset)
         if number in self._settled:
             self._wrong("doubled", f"{number} of {queue} was settled in an earlier round, and is delivered again")
@@ -102,11 +152,22 @@ class Ledger:
         for number in sorted(self.undelivered):
             self._wrong("lost", f"the put of {number} was acknowledged, and is not delivered")
         self.undelivered.clear()
+        for number, offset in self._offsets.items():
+            if (place := self._places.get(number)) is not None and place[1] != offset:
+                self._wrong("not_linearizable", f"the put of {number} got offset {offset}, but is stored at {place}")
+        self.order.end_round()
+        self._numbers.clear()
+        self._offsets.clear()
         self._settled |= self._settling
         self._settling.clear()
         self._found.clear()
         problems, self.problems = self.problems, []
         return problems
+
+    def _occupy(self, name: str, offset: int, number: int) -> None:
+        """Check that all clients agree on the message at an offset."""
+        if (other := self._numbers.setdefault((name, offset), number)) != number:
+            self._wrong("not_linearizable", f"both {other} and {number} are at {offset} of {name}")
 
     def _store(self, name: str, offset: int, number: int) -> None:
         if self._places.setdefault(number, (name, offset)) != (name, offset):

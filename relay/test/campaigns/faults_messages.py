@@ -1,27 +1,42 @@
 """Messaging clients for the fault campaign. ``faults_ledger`` checks their results.
 
-Each node has one client that publishes to durable channels and one that enqueues. Both send at a steady rate while few
-requests are pending. A third client subscribes and consumes, and fails over to another node when its own dies.
+Each node has one client that publishes to durable and in-memory channels, and one that enqueues. Both send at a steady
+rate while few requests are pending. A third client reads the histories. A fourth subscribes and consumes, and fails
+over to another node when its own dies.
 """
 
 from __future__ import annotations
 
 import asyncio
+import bisect
 import random
 import time
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Coroutine, Mapping
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
 
 from relay.client.aio import Client, connect
-from relay.client.events import Event
+from relay.client.events import Event, Extras
 from relay.client.protocol.effects import Changed
 from relay.errors import DeadlineExceeded, RelayError
-from relay.test.campaigns.faults_cluster import CHANNELS, CLIENT, LOOK_S, QUEUES, WAIT_S, patiently
-from relay.test.campaigns.faults_ledger import Ledger, Stored
+from relay.test.campaigns.faults_cluster import (
+    CHANNELS,
+    CLIENT,
+    MEMORY_CHANNELS,
+    QUEUES,
+    WAIT_S,
+    FaultCluster,
+    cancel,
+    patiently,
+    read_history,
+    until,
+)
+from relay.test.campaigns.faults_ledger import FENCE, Ledger, Stored
+from relay.test.campaigns.faults_order import Position
 
 PACE_S: Final = 0.005
 PUTS: Final = 0.2
@@ -29,11 +44,18 @@ PUTS: Final = 0.2
 MIXED: Final = 0.05
 """The part of the puts that the publisher sends. Each change between both kinds waits for a commit: with more of them a
 slow cluster falls behind by minutes."""
+IN_MEMORY: Final = 0.15
+"""The share of the publications that goes to in-memory histories."""
+ORDERED_EVERY: Final = 20
+"""A put whose number is a multiple of this has an ordering key, so its queue must deliver it strictly in order."""
+BATCH: Final = 200
+"""The publications in a batch. They go to one channel through one connection, so they share log entries and syncs."""
+READS: Final = 0.05
+"""Reads of a history for each single message."""
+FENCE_S: Final = 3.0
+"""How long a fence in an in-memory history may take to arrive, before it is presumed lost with its epoch."""
 UNDER_WAY_MAX: Final = 200
 """Of one client."""
-FENCE: Final = 0
-"""The value of publications that only say where a round begins or ends."""
-PAGE_MAX: Final = 1_000_000
 SENDER: Final = msgspec.structs.replace(CLIENT, request_timeout_s=WAIT_S)
 """It waits for its answers: what it gave up would be under way still, and not counted."""
 FOLLOWER: Final = msgspec.structs.replace(CLIENT, resume=True, request_timeout_s=WAIT_S, close_timeout_s=1.0)
@@ -43,8 +65,12 @@ class Follower:
     """Subscribes to all channels and consumes all queues, for one round. ``back_s``: each time from a new session until
     it has all that it missed; ``new_sessions``: how many it had to begin."""
 
-    def __init__(self, node: int, ledger: Ledger) -> None:
-        self.name = f"the subscriber that began on node {node}"
+    def __init__(self, name: str, ledger: Ledger) -> None:
+        self.name = name
+        self.first: dict[str, int] = {}
+        """The offset in each durable channel from which it must receive everything."""
+        self.connections = 0
+        self.got_in_memory: dict[str, list[tuple[Position, int] | None]] = {each: [] for each in MEMORY_CHANNELS}
         self.got: dict[str, list[Stored]] = {channel: [] for channel in CHANNELS}
         self.back_s: list[float] = []
         self.new_sessions = 0
@@ -53,7 +79,7 @@ class Follower:
         self._missing: set[str] = set()
         self._since_s = 0.0
 
-    async def open(self, urls: list[str]) -> None:
+    async def open(self, urls: list[str]) -> Client:
         """At the first of ``urls`` that answers."""
         client = await connect(
             *urls, prefer=True, options=FOLLOWER, on_state=self._changed, on_recovered=self._recovered,
@@ -62,8 +88,11 @@ class Follower:
         self._client = client
         for channel in CHANNELS:
             await patiently(partial(client.subscribe, channel, self._event))
+        for channel in MEMORY_CHANNELS:
+            await patiently(partial(client.subscribe, channel, self._event_in_memory))
         for queue in QUEUES:
             await patiently(partial(client.consume, queue, partial(self._work, queue), credits=50, ack="explicit"))
+        return client
 
     async def close(self) -> None:
         """It leaves."""
@@ -74,12 +103,22 @@ class Follower:
         """Whether it has got as far as these offsets."""
         return all(self.got[channel] and self.got[channel][-1][0] >= end for channel, end in ends.items())
 
+    def has_in_memory(self, channel: str, at: Position) -> bool:
+        """Return whether it has received the publication at this position of an in-memory history."""
+        return any(each is not None and each[0] == at for each in reversed(self.got_in_memory[channel]))
+
     def _event(self, event: Event) -> None:
-        assert event.offset is not None
-        self.got[event.name].append((event.offset, event.value))
+        channel, at, number = event.name, _position(event), event.value
+        self.got[channel].append((at[1], number))
+        self._ledger.order.seen(channel, number, at)
+
+    def _event_in_memory(self, event: Event) -> None:
+        self.got_in_memory[event.name].append((_position(event), event.value))
+        self._ledger.order.seen(event.name, event.value, _position(event))
 
     async def _work(self, queue: str, delivery: Any) -> None:
-        self._ledger.delivered(queue, delivery.offset, delivery.value)
+        self._ledger.delivered(queue, delivery.offset, delivery.value, ordered=not delivery.value % ORDERED_EVERY)
+        self._ledger.order.seen(queue, delivery.value, ("", delivery.offset))
         try:
             await delivery.ack()
         except RelayError:
@@ -88,11 +127,15 @@ class Follower:
             self._ledger.settled(delivery.value)
 
     def _changed(self, changed: Changed) -> None:
+        self.connections += changed.state == "ready"
         if changed.state == "ready" and not changed.resumed and self._client is not None:
             self.new_sessions += 1
             self._missing, self._since_s = set(CHANNELS), time.monotonic()
 
     def _recovered(self, channel: str, whole: bool) -> None:
+        if channel in MEMORY_CHANNELS:
+            self.got_in_memory[channel] += [] if whole else [None]
+            return
         if not whole:
             self._ledger.problems.append(f"{self.name} is told that it has missed something of {channel}")
         if self._missing == {channel}:
@@ -101,75 +144,127 @@ class Follower:
 
 
 class Messages:
-    """All of them. ``begin`` a round, ``end`` it, ``close``. ``urls`` changes when a node is replaced; ``rate``:
-    messages a second of all nodes together."""
+    """Runs the messaging clients. Call ``begin`` and ``end`` for each round, and finally ``close``.
 
-    def __init__(self, urls: Mapping[int, str], rate: float, seed: int) -> None:
+    Args:
+        urls: The nodes' addresses, which change when a node is replaced.
+        rate: Single messages per second, over all nodes.
+        batched_rate: Additional durable publications per second, which are sent in batches.
+    """
+
+    def __init__(
+        self, cluster: FaultCluster, urls: Mapping[int, str], rate: float, batched_rate: float, seed: int
+    ) -> None:
         self.ledger = Ledger()
         self.followers: list[Follower] = []
+        self._cluster = cluster
         self._urls = urls
         self._rate = rate
+        self._batched_rate = batched_rate
         self._dice = random.Random(seed)
         self._clients: dict[int, Client] = {}
         self._putters: dict[int, Client] = {}
+        self._readers: dict[int, Client] = {}
+        self._migrants: list[Client] = []
         self._in_flight: dict[Client, set[asyncio.Task[None]]] = defaultdict(set)
-        self._sending: asyncio.Task[None] | None = None
+        self._sending: list[asyncio.Task[None]] = []
         self._changed_s = 0.0
         """When a client's connection came or went last: what was asked before may have waited for that."""
         self._compared = dict.fromkeys(CHANNELS, 0)
-        self._first: dict[str, int] = {}
+        self._compared_in_memory: dict[str, Position] = dict.fromkeys(MEMORY_CHANNELS, ("", 0))
         self._times: dict[str, list[tuple[float, float]]] = {}
         """Of each channel's acknowledged publications: when they were sent, and answered."""
 
     async def begin(self) -> None:
         """Subscribers come; from then on messages are sent."""
         await self._connect()
-        self.followers = [Follower(node, self.ledger) for node in self._urls]
-        for follower, url in zip(self.followers, self._urls.values(), strict=True):
-            await follower.open([url, *(each for each in self._urls.values() if each != url)])
-        self._first = await self._fence()
-        await _until(lambda: all(each.has(self._first) for each in self.followers))
+        self.followers = [Follower(f"the subscriber that began on node {node}", self.ledger) for node in self._urls]
+        routes = [[url, *(each for each in self._urls.values() if each != url)] for url in self._urls.values()]
+        await asyncio.gather(*(follower.open(urls) for follower, urls in zip(self.followers, routes, strict=True)))
+        await self._start_following(self.followers)
         self._times = {channel: [] for channel in CHANNELS}
-        self._sending = asyncio.create_task(self._send())
+        self._sending = [asyncio.create_task(each) for each in (self._send(), self._send_batches(), self._read())]
+
+    async def add_migrant(self, url: str) -> Follower:
+        """Add a client that subscribes, consumes and publishes in one session, for the rest of the round."""
+        migrant = Follower("the migrating client", self.ledger)
+        self.followers.append(migrant)
+        self._migrants.append(await migrant.open([url]))
+        await self._start_following([migrant])
+        return migrant
 
     def recovered_s(self, since_s: float) -> float | None:
         """The moment at which each channel had acknowledged a publication that was sent after ``since_s``."""
-        firsts = [min((end for sent, end in each if sent >= since_s), default=0.0) for each in self._times.values()]
+        firsts = []
+        for times in self._times.values():
+            later = islice(times, bisect.bisect_left(times, since_s, key=lambda each: each[1]), None)
+            firsts.append(next((end for sent, end in later if sent >= since_s), 0.0))
         return max(firsts) if all(firsts) else None
 
     async def end(self) -> list[str]:
         """All is mended: nothing more is sent, and everything is compared. The problems."""
-        await self._stop()
+        await cancel(self._sending)
         await self._connect()  # first: what waits for a node that was replaced ends with its client
         await asyncio.gather(*(task for tasks in self._in_flight.values() for task in tasks))
         ledger, ends = self.ledger, await self._fence()
-        await _until(lambda: not ledger.undelivered and all(each.has(ends) for each in self.followers))
-        for channel, end in ends.items():
-            stored, *others = [await self._history(client, channel, end) for client in self._clients.values()]
-            if any(each != stored for each in others) or not stored:
-                ledger.problems.append(f"nodes have different histories of {channel}")
-                continue
-            self._compared[channel] = end
-            ledger.history(channel, [each for each in stored if each[1] != FENCE])
-            for follower in self.followers:
-                ledger.followed(follower.name, channel, follower.got[channel], stored, self._first[channel])
+        await until(lambda: not ledger.undelivered and all(each.has(ends) for each in self.followers))
+        await asyncio.gather(
+            *(self._compare(*each) for each in ends.items()), *map(self._compare_in_memory, MEMORY_CHANNELS)
+        )
+        self._migrants.clear()
+        self._in_flight.clear()
         await asyncio.gather(*(each.close() for each in self.followers))
         return ledger.end_round()
 
     async def close(self) -> None:
         """All end."""
-        await self._stop()
-        await asyncio.gather(*(each.close() for each in self.followers))
-        await asyncio.gather(*(each.close() for each in (*self._clients.values(), *self._putters.values())))
+        await cancel(self._sending)
+        clients = (*self._clients.values(), *self._putters.values(), *self._readers.values())
+        await asyncio.gather(*(each.close() for each in self.followers), *(each.close() for each in clients))
 
-    async def _stop(self) -> None:
-        sending, self._sending = self._sending, None
-        if sending is not None and not sending.cancel():
-            await sending  # it has met a mistake of ours
+    async def _start_following(self, followers: list[Follower]) -> None:
+        first = await self._fence()
+        await until(lambda: all(each.has(first) for each in followers))
+        for follower in followers:
+            follower.first = first
+
+    async def _compare(self, channel: str, end: int) -> None:
+        """Compare a durable history up to ``end`` between the nodes, and with what the clients have seen."""
+        read = partial(read_history, channel=channel, after=self._compared[channel], before=end + 1, reaching=end)
+        pages = await asyncio.gather(*map(read, self._clients.values()))
+        stored, *others = ([(each.offset or 0, each.value) for each in page.events] for page in pages)
+        if any(each != stored for each in others) or not stored:
+            self.ledger.problems.append(f"nodes have different histories of {channel}")
+            return
+        self._compared[channel] = end
+        self.ledger.history(channel, [each for each in stored if each[1] != FENCE])
+        for follower in self.followers:
+            self.ledger.followed(follower.name, channel, follower.got[channel], stored, follower.first[channel])
+
+    async def _compare_in_memory(self, channel: str) -> None:
+        """Check that an in-memory history still reaches all subscribers, and has what its epoch acknowledged."""
+        client, until_s = self._dice.choice(list(self._clients.values())), time.monotonic() + WAIT_S
+        while True:
+            end = _position(await patiently(partial(client.publish, channel, FENCE)))
+            await until(partial(self._all_have, channel, end), limit_s=FENCE_S)
+            epoch, offset = self._compared_in_memory[channel]
+            page = await read_history(client, channel, after=offset if epoch == end[0] else 0)
+            deaf = [each.name for each in self.followers if not each.has_in_memory(channel, end)]
+            if (page.epoch == end[0] and not deaf) or time.monotonic() > until_s:
+                break
+        self._compared_in_memory[channel] = page.epoch, page.last
+        stored = [(each.offset or 0, each.value) for each in page.events if each.value != FENCE]
+        self.ledger.history_in_memory(channel, page.epoch, stored)
+        self.ledger.problems += [f"{name} no longer receives {channel}" for name in deaf]
+        for follower in self.followers:
+            self.ledger.followed_in_memory(follower.name, channel, follower.got_in_memory[channel])
+
+    def _all_have(self, channel: str, at: Position) -> bool:
+        return all(each.has_in_memory(channel, at) for each in self.followers)
 
     async def _connect(self) -> None:
         """Clients to each node that there is now."""
-        for clients in (self._clients, self._putters):
+        for clients in (self._clients, self._putters, self._readers):
             for node in clients.keys() - self._urls.keys():
                 await clients.pop(node).close()
             for node in self._urls.keys() - clients.keys():
@@ -182,17 +277,7 @@ class Messages:
         """The offsets of one more publication in each channel."""
         client = next(iter(self._clients.values()))
         found = await asyncio.gather(*(patiently(partial(client.publish, channel, FENCE)) for channel in CHANNELS))
-        return {channel: _offset(each) for channel, each in zip(CHANNELS, found, strict=True)}
-
-    async def _history(self, client: Client, channel: str, end: int) -> list[Stored]:
-        """What a node has of the round, as soon as it has its end; without a leader it gives what it has."""
-        read = partial(client.history, channel, after=self._compared[channel], before=end + 1, limit=PAGE_MAX)
-        until_s = time.monotonic() + WAIT_S
-        while True:
-            stored = [(_offset(each), each.value) for each in (await patiently(read)).events]
-            if (stored and stored[-1][0] == end) or time.monotonic() > until_s:
-                return stored
-            await asyncio.sleep(LOOK_S)
+        return {channel: _position(each)[1] for channel, each in zip(CHANNELS, found, strict=True)}
 
     async def _send(self) -> None:
         due_s = time.monotonic()
@@ -202,40 +287,75 @@ class Messages:
             while due_s <= now_s:
                 due_s += 1 / self._rate
                 put = self._dice.random() < PUTS
-                clients = self._putters if put and self._dice.random() >= MIXED else self._clients
-                client = self._dice.choice(list(clients.values()))
+                if put and self._dice.random() >= MIXED:
+                    client = self._dice.choice(list(self._putters.values()))
+                else:
+                    client = self._dice.choice([*self._clients.values(), *self._migrants])
+                names = QUEUES if put else MEMORY_CHANNELS if self._dice.random() < IN_MEMORY else CHANNELS
                 if len(self._in_flight[client]) < UNDER_WAY_MAX:
-                    self._spawn(client, self._one(client, put))
+                    self._spawn(client, self._one(client, self._dice.choice(names)))
             await asyncio.sleep(PACE_S)
+
+    async def _send_batches(self) -> None:
+        due_s = time.monotonic()
+        while self._batched_rate:
+            idle = [each for each in self._clients.values() if len(self._in_flight[each]) < UNDER_WAY_MAX]
+            if idle:
+                client, channel = self._dice.choice(idle), self._dice.choice(CHANNELS)
+                for _ in range(BATCH):
+                    self._spawn(client, self._one(client, channel))
+            due_s = max(due_s + BATCH / self._batched_rate, time.monotonic() + PACE_S)
+            await asyncio.sleep(due_s - time.monotonic())
+
+    async def _read(self) -> None:
+        while True:
+            node, client = self._dice.choice(list(self._readers.items()))
+            # Earlier versions do not mark a stale page.
+            if not self._in_flight[client] and node in self._cluster.nodes and not self._cluster.nodes[node].outdated:
+                self._spawn(client, self._read_once(client, self._dice.choice(CHANNELS)))
+            await asyncio.sleep(1 / (READS * self._rate))
+
+    async def _read_once(self, client: Client, channel: str) -> None:
+        bound = self.ledger.order.bound(channel)
+        try:
+            page = await client.history(channel, backwards=True, limit=1, timeout_s=CLIENT.request_timeout_s)
+        except RelayError:
+            self.ledger.counts["failed_reads"] += 1
+            return
+        self.ledger.counts["stale_reads" if page.stale else "reads"] += 1
+        if not page.stale:
+            self.ledger.order.read(channel, bound, (page.epoch, page.last))
 
     def _spawn(self, client: Client, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)
         self._in_flight[client].add(task)
         task.add_done_callback(self._in_flight[client].discard)
 
-    async def _one(self, client: Client, put: bool) -> None:
+    async def _one(self, client: Client, name: str) -> None:
+        """Send one message to a channel or queue, and record the result."""
         ledger, sent_s = self.ledger, time.monotonic()
-        number = ledger.number()
+        number, bound = ledger.number(), ledger.order.bound(name)
         try:
-            if put:
-                await client.enqueue(QUEUES[number % len(QUEUES)], number)
-                ledger.put(number)
+            if name in QUEUES:
+                key: Extras = {} if number % ORDERED_EVERY else {"ordering_key": "ordered"}
+                at = "", (await client.enqueue(name, number, **key)).offset
+                ledger.put(name, at[1], number)
+            elif name in CHANNELS:
+                at = _position(await client.publish(name, number))
+                ledger.published(name, at[1], number)
+                self._times[name].append((sent_s, time.monotonic()))
             else:
-                channel = CHANNELS[number % len(CHANNELS)]
-                ledger.published(channel, _offset(await client.publish(channel, number)), number)
-                self._times[channel].append((sent_s, time.monotonic()))
+                at = _position(await client.publish(name, number))
+                ledger.published_in_memory(name, at, number)
         except RelayError as error:
             ledger.failed(number, "not_done" if error.outcome == "not_done" else "unknown")
+            if error.outcome != "not_done":
+                ledger.order.unknown(number, bound)
             if isinstance(error, DeadlineExceeded) and error.outcome == "unknown" and sent_s > self._changed_s:
-                ledger.unanswered(number, "put" if put else "publication")
+                ledger.unanswered(number, "put" if name in QUEUES else "publication")
+        else:
+            ledger.order.appended(client, name, number, bound, at)
 
 
-def _offset(stored: Any) -> int:
-    return int(stored.offset)
-
-
-async def _until(condition: Callable[[], bool]) -> None:
-    """Until it holds, or it is long enough; what is missing then is found by the comparison."""
-    until_s = time.monotonic() + WAIT_S
-    while not condition() and time.monotonic() < until_s:  # noqa: ASYNC110
-        await asyncio.sleep(PACE_S)
+def _position(stored: Any) -> Position:
+    return stored.epoch, stored.offset

@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import signal
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from relay.cli.raft_run import ask
 from relay.client.aio import connect
 from relay.errors import RelayError
+from relay.test.campaigns.faults_canaries import Canaries
 from relay.test.campaigns.faults_clients import Traffic
-from relay.test.campaigns.faults_cluster import LOOK_S, ONCE, WAIT_S, FaultCluster, FaultNode
+from relay.test.campaigns.faults_cluster import GROUPS, LOOK_S, ONCE, WAIT_S, FaultCluster, FaultNode
 from relay.test.campaigns.faults_messages import Messages
+from relay.test.campaigns.faults_network import Network
 
 BEFORE_S: Final = (0.2, 0.5)
 """Of traffic before the fault."""
@@ -77,6 +80,14 @@ class Scene:
         self.began_s = 0.0
         self.struck_s = 0.0
         self.injected = 0
+        self.cleanups: list[Callable[[], Awaitable[None]]] = []
+        """Called after the round's checks."""
+
+    @property
+    def network(self) -> Network:
+        """The network between the nodes."""
+        assert self.cluster.network is not None, "this fault needs network namespaces"
+        return self.cluster.network
 
     def victim(self, role: str) -> FaultNode:
         """``leader`` or ``follower``."""
@@ -124,6 +135,55 @@ class Scene:
                 return False
             await asyncio.sleep(look_s)
         return True
+
+    async def stop(self, node: FaultNode) -> None:
+        """Stop a node with SIGTERM."""
+        node.signal(signal.SIGTERM)
+        await self.stopped(node)
+
+    async def stopped(self, node: FaultNode) -> None:
+        """Wait for a node that has received SIGTERM, which must exit with 0."""
+        status = await node.ended()
+        if status != 0:
+            self.problems.append(f"node {node.node} exited with status {status} after SIGTERM")
+            node.kill()
+
+    def check_sessions(self) -> None:
+        """Report each subscriber that has needed a new session in this round."""
+        self.problems += [f"{each.name} has lost its session" for each in self.messages.followers if each.new_sessions]
+
+    async def restart(self, node: FaultNode, environment: dict[str, str]) -> None:
+        """Stop a node, and start it with these additional environment variables."""
+        await self.stop(node)
+        node.environment = environment
+        node.start()
+        await self.cluster.leader()
+
+    async def lead(self, node: FaultNode) -> None:
+        """Make a node the leader of every group. The nodes spread the leadership out again after a while."""
+        until = time.monotonic() + WAIT_S
+        for group in GROUPS:
+            while not await self.cluster.transfer(group, node.node):
+                if time.monotonic() > until:
+                    raise TimeoutError(f"node {node.node} does not become the leader of group {group}")
+                await asyncio.sleep(LOOK_S)
+
+    async def reports(self, node: FaultNode, kind: str) -> None:
+        """Wait until a node reports a problem of this kind."""
+        until = time.monotonic() + WAIT_S
+        while not await node.metric("relay_problems", f'kind="{kind}"'):
+            if time.monotonic() > until:
+                self.problems.append(f"node {node.node} does not report a {kind} problem")
+                return
+            await asyncio.sleep(4 * LOOK_S)
+
+    async def verify(self, canaries: Canaries, node: FaultNode) -> None:
+        """Check the canaries' histories and keys on every node, and their queues with ``node`` as the leader."""
+        await self.cluster.healthy()
+        for each in self.cluster.nodes.values():
+            self.problems += await canaries.check(each)
+        await self.lead(node)
+        self.problems += await canaries.consume(node)
 
     async def refuses(self, node: FaultNode, *words: str) -> None:
         """Start ``node``: it has to end by itself with another status than 0, and say one of ``words``."""

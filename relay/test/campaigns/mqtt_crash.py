@@ -16,100 +16,22 @@ import signal
 import sys
 import time
 from collections import Counter
-from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
-from relay.dialects.mqtt import codec
-from relay.dialects.mqtt.codec import Reader
-from relay.dialects.mqtt.framing import PacketFramer
-from relay.test.support.fixtures.mqtt import V3, connect, packet_in, publish
+from relay.test.campaigns.mqtt_device import Device
 from relay.test.support.servers.node_process import NodeProcess, run_campaign
 
-UNDER_WAY: Final = 20
 LOAD_S: Final = (0.02, 0.4)
 END_S: Final = 30.0
 TOPIC: Final = "crash/t"
 CONFIG: Final[dict[str, Any]] = {"log": {"level": "warn"}}
 
 
-class Device:
-    """A client that keeps its side of a session. ``got``: what came, each delivery once by the rules of its QoS."""
-
-    def __init__(self, name: str, port: int, filter_: str = "") -> None:
-        self.name = name
-        self.port = port
-        self.filter = filter_
-        self.out: dict[int, bytes] = {}
-        """By packet id, in order: what has to be sent again."""
-        self.taken: set[int] = set()
-        self.got: list[tuple[int, int]] = []
-        self.absent = 0
-        self.room = asyncio.Event()
-        self._writer: asyncio.StreamWriter | None = None
-        self._id = 0
-
-    async def run(self) -> None:
-        """Connect, again and again."""
-        known = False
-        while True:
-            with suppress(OSError, EOFError):
-                reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
-                writer.write(connect(self.name, V3, clean=False))
-                answer = await reader.readexactly(4)
-                assert answer[3] == 0, answer
-                self.absent += known and not answer[2]
-                if self.filter and not known:
-                    writer.write(codec.packet(0x82, b"\xff\xff", codec.text(self.filter), b"\2"))
-                known = True
-                for packet in self.out.values():
-                    writer.write(packet)
-                self._writer = writer  # what is new comes behind
-                await self._read(reader)
-            self._writer = None
-            await asyncio.sleep(0.02)
-
-    async def publish(self, number: int, qos: int) -> None:
-        """Send it when there is room."""
-        while len(self.out) >= UNDER_WAY:
-            self.room.clear()
-            await self.room.wait()
-        self._id = self._id % 60_000 + 1
-        body = b"%d" % number
-        self.out[self._id] = publish(TOPIC, body, qos, self._id, again=True)
-        if self._writer is not None:
-            self._writer.write(publish(TOPIC, body, qos, self._id))
-
-    async def _read(self, reader: asyncio.StreamReader) -> None:
-        frames = PacketFramer()
-        while data := await reader.read(65_536):
-            frames.feed(data)
-            while (found := frames.next(codec.LENGTH_MAX)) is not None:
-                first, start, end = found
-                self._handle(first, packet_in(first, Reader(frames.data, start, end), V3))
-
-    def _handle(self, first: int, packet: Any) -> None:
-        assert self._writer is not None
-        if first & 0xF0 == 0x30:
-            if packet.qos < 2 or packet.id not in self.taken:
-                self.got.append((int(packet.payload), packet.qos))
-            if packet.qos == 2:
-                self.taken.add(packet.id)
-            if packet.qos:
-                self._writer.write(bytes((0x50 if packet.qos == 2 else 0x40, 2)) + packet.id.to_bytes(2))
-        elif first in (0x40, 0x70):
-            self.out.pop(packet[1], None)
-            self.room.set()
-        elif first == 0x50:
-            self.out[packet[1]] = release = b"\x62\x02" + packet[1].to_bytes(2)
-            self._writer.write(release)
-        elif first == 0x62:
-            self.taken.discard(packet[1])
-            self._writer.write(b"\x70\x02" + packet[1].to_bytes(2))
-
-
 async def campaign(node: NodeProcess, rounds: int, rng: random.Random) -> dict[str, Any]:
     """Numbers until the node has been killed so often; what came of it."""
-    receiver, sender = Device("receiver", node.stream, "crash/#"), Device("sender", node.stream)
+    dial = partial(asyncio.open_connection, "127.0.0.1", node.stream)
+    receiver, sender = Device("receiver", dial, "crash/#"), Device("sender", dial)
     running = [asyncio.create_task(receiver.run())]
     await asyncio.sleep(0.5)
     running.append(asyncio.create_task(sender.run()))
@@ -118,7 +40,7 @@ async def campaign(node: NodeProcess, rounds: int, rng: random.Random) -> dict[s
     async def load() -> None:
         nonlocal sent
         while True:
-            await sender.publish(sent, 1 + sent % 2)
+            await sender.publish(TOPIC, sent, 1 + sent % 2)
             sent += 1
             if not sent % 7:
                 await asyncio.sleep(0)
@@ -145,7 +67,7 @@ async def campaign(node: NodeProcess, rounds: int, rng: random.Random) -> dict[s
     figures = {
         "killed": rounds, "sent": sent, "lost": len(lost), "again_qos_1": sum(counts.values()) - len(counts),
         "twice_qos_2": len(twice), "in_order_qos_2": exact == sorted(exact),
-        "sessions_lost": receiver.absent + sender.absent,
+        "sessions_lost": receiver.sessions_lost + sender.sessions_lost,
     }  # fmt: skip
     wrong = lost or twice or figures["sessions_lost"] or exact != sorted(exact)
     return figures | {"ok": not wrong and sent > rounds}

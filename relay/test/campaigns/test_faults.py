@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +15,15 @@ from relay.store.filesystem import OsFileSystem
 from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.writer import GroupWrite, LogOptions
 from relay.test.campaigns.faults import Campaign, main, parser
+from relay.test.campaigns.faults_canaries import differences
+from relay.test.campaigns.faults_cluster import FaultCluster
+from relay.test.campaigns.faults_data import flip_bit, revert_pages
+from relay.test.campaigns.faults_kinds import FAULTS
 from relay.test.campaigns.faults_ledger import Ledger
 from relay.test.campaigns.faults_logs import GROUP, log_differences
+from relay.test.campaigns.faults_mqtt import MqttLedger
 from relay.test.campaigns.faults_record import Record
+from relay.test.campaigns.faults_sessions import revocation_problems
 
 OPTIONS = LogOptions(
     segment_bytes=1 << 20,
@@ -41,11 +49,21 @@ class CampaignTests(SynchronousTestCase):
         self.assertGreater(figures["acknowledged"], 0)
         messages = figures["messages"]
         self.assertEqual((messages["lost"], messages["doubled"], messages["gaps"]), (0, 0, 0))
-        self.assertGreater(min(messages["publications"], messages["puts"]), 0)
+        self.assertGreater(min(messages[each] for each in ("publications", "puts", "in_memory", "reads")), 0)
+        self.assertGreater(figures["mqtt"]["acknowledged"], 0)
         self.assertGreater(figures["terms"], 1, "no fault had an effect")
         print(f"\nms until the next write: { {name: each['p50_ms'] for name, each in figures['faults'].items()} }")
         if "network" in figures["skipped"]:
             print(f"without network namespaces: {figures['skipped']['network']}")
+
+    def test_plan(self):
+        """Every fault runs once, among the leader kills, and more kills follow until enough is acknowledged."""
+        campaign = Campaign(parser().parse_args(["--rounds=0", "--leader-kills=5", "--acknowledged=1"]))
+        plan = iter(campaign.plan())
+        possible = [name for name, fault in FAULTS.items() if fault.needs not in campaign.skipped]
+        self.assertCountEqual([next(plan).name for _ in range(len(possible) + 5)], possible + ["kill-leader"] * 5)
+        campaign.of_messages["puts"] = 1
+        self.assertEqual(list(plan), [])
 
     def test_no_such_fault(self):
         """A name that is none is told, before anything starts."""
@@ -120,7 +138,8 @@ class LedgerTests(SynchronousTestCase):
 
     def found(self) -> dict[str, int]:
         problems, counts = self.ledger.end_round(), self.ledger.counts
-        wrong = {kind: counts.pop(kind) for kind in ("lost", "doubled", "gaps", "done_after_all") if kind in counts}
+        kinds = ("lost", "doubled", "gaps", "done_after_all", "out_of_order", "not_linearizable")
+        wrong = {kind: counts.pop(kind) for kind in kinds if kind in counts}
         self.assertEqual(len(problems), sum(wrong.values()))
         return wrong
 
@@ -145,15 +164,158 @@ class LedgerTests(SynchronousTestCase):
     def test_redelivery_after_settlement_is_detected(self):
         """A message may come again in its round, not in a later one when it was settled, nor under another number."""
         for number in (10, 11):
-            self.ledger.put(number)
+            self.ledger.put("q", number - 9, number)
         self.ledger.delivered("q", 1, 10)
         self.ledger.settled(10)
         self.ledger.delivered("q", 1, 10)
         self.assertEqual(self.found(), {"lost": 1})
         self.ledger.delivered("q", 1, 10)
-        self.ledger.delivered("q", 2, 12)
         self.ledger.delivered("q", 3, 12)
+        self.ledger.delivered("q", 4, 12)
         self.assertEqual(self.found(), {"doubled": 2})
+
+    def test_append_before_a_completed_operation_is_detected(self):
+        """Concurrent appends may complete in any order, but a later one cannot get an earlier offset."""
+        order = self.ledger.order
+        bound = order.bound("a")
+        order.appended("ann", "a", 10, bound, ("e", 3))
+        order.appended("bob", "a", 11, bound, ("e", 1))
+        self.assertEqual(self.found(), {})
+        order.appended("bob", "a", 12, order.bound("a"), ("e", 2))
+        self.assertEqual(self.found(), {"not_linearizable": 1})
+        order.appended("bob", "a", 13, order.bound("a"), ("new epoch", 1))
+        self.assertEqual(self.found(), {})
+
+    def test_unknown_append_cannot_precede_its_call(self):
+        order = self.ledger.order
+        order.seen("q", 10, ("", 5))
+        for number, offset, expected in ((11, 6, {}), (12, 4, {"not_linearizable": 1})):
+            order.unknown(number, order.bound("q"))
+            order.seen("q", number, ("", offset))
+            self.assertEqual(self.found(), expected)
+
+    def test_stale_history_is_detected(self):
+        """A read must include whatever was acknowledged, delivered or read before it was called."""
+        order = self.ledger.order
+        concurrent = order.bound("a")
+        order.read("a", order.bound("a"), ("e", 2))
+        order.read("a", concurrent, ("e", 1))
+        order.read("a", order.bound("a"), ("e", 2))
+        self.assertEqual(self.found(), {})
+        for last in (("e", 1), ("another epoch", 9)):
+            order.read("a", order.bound("a"), last)
+            self.assertEqual(self.found(), {"not_linearizable": 1})
+
+    def test_reordered_sender_is_detected(self):
+        bound = self.ledger.order.bound("a")
+        self.ledger.order.appended("ann", "a", 11, bound, ("e", 1))
+        self.ledger.order.appended("ann", "a", 10, bound, ("e", 2))
+        self.assertEqual(self.found(), {"out_of_order": 1})
+
+    def test_queue_offsets_must_agree(self):
+        """A put is delivered at its acknowledged offset, which no other put has."""
+        self.ledger.put("q", 1, 10)
+        self.ledger.delivered("q", 2, 10)
+        self.assertEqual(self.found(), {"not_linearizable": 1})
+        self.ledger.delivered("q", 3, 11)
+        self.ledger.put("q", 4, 11)
+        self.assertEqual(self.found(), {"not_linearizable": 1})
+        self.ledger.delivered("q", 5, 12)
+        self.ledger.delivered("q", 5, 13)
+        self.assertEqual(self.found(), {"not_linearizable": 1})
+
+    def test_ordering_key_violation_is_detected(self):
+        """A message may be redelivered late, but its first delivery must be in order."""
+        for offset in (1, 3, 1):
+            self.ledger.delivered("q", offset, offset * 10, ordered=True)
+        self.assertEqual(self.found(), {})
+        self.ledger.delivered("q", 2, 20, ordered=True)
+        self.assertEqual(self.found(), {"out_of_order": 1})
+
+    def test_in_memory_subscriber(self):
+        """Offsets are consecutive within an epoch, except directly after a notice (!)."""
+        for got, expected in (
+            ("a1 a2 b1 b2", {}),
+            ("a1 ! a3", {}),
+            ("a1 a3", {"gaps": 1}),
+            ("a1 ! a2 a4", {"gaps": 1}),
+            ("a1 a2 ! a2", {"out_of_order": 1}),
+        ):
+            events = [None if each == "!" else ((each[0], int(each[1])), int(each, 16)) for each in got.split()]
+            self.ledger.followed_in_memory("ann", "c", events)
+            self.assertEqual(self.found(), expected, got)
+
+    def test_in_memory_loss_needs_a_new_epoch(self):
+        self.ledger.published_in_memory("c", ("a", 1), 10)
+        self.ledger.history_in_memory("c", "b", [])
+        self.assertEqual(self.found(), {})
+        self.ledger.published_in_memory("c", ("b", 1), 11)
+        self.ledger.history_in_memory("c", "b", [])
+        self.assertEqual(self.found(), {"lost": 1})
+
+
+class MqttLedgerTests(SynchronousTestCase):
+    """Even numbers have QoS 1, and odd ones QoS 2."""
+
+    def test_violations_are_detected(self):
+        for history, got, expected in (
+            ([1, 2, 2, 3], [2, 1, 2, 3, 2], set()),
+            ([1, 2], [1, 2], {"lost"}),
+            ([1, 2, 3], [1, 3], {"lost"}),
+            ([1, 2, 3, 3], [1, 2, 3], {"doubled"}),
+            ([1, 2, 3], [1, 2, 3, 1], {"doubled"}),
+            ([1, 2, 3], [3, 2, 1], {"out_of_order"}),
+            ([1, 2, 3], [1, 2, 3, 4], {"unstored"}),
+        ):
+            ledger = MqttLedger()
+            problems = ledger.check([1, 2, 3], history, {"ann": got})
+            self.assertEqual((set(+ledger.counts) - {"acknowledged"}, len(problems)), (expected, len(expected)), got)
+
+    def test_duplicate_in_a_later_round_is_detected(self):
+        ledger = MqttLedger()
+        self.assertEqual(ledger.check([1], [1], {"ann": [1]}), [])
+        found = ledger.check([], [], {"ann": [1]})
+        self.assertEqual(found, ["1 MQTT messages were delivered twice to ann with QoS 2: [1]"])
+
+
+class DataAtRestTests(SynchronousTestCase):
+    """The checks of canaries, tokens and rebuilds, and the damage that they are meant to find."""
+
+    def test_changed_canaries_are_detected(self):
+        stored = {"a": [(1, b"x"), (2, b"y")]}
+        self.assertEqual(differences("node 1", stored, stored), [])
+        for found in ([], [(2, b"y")], [(1, b"x"), (2, b"z")], [(1, b"x"), (3, b"y")], [(2, b"y"), (1, b"x")]):
+            self.assertEqual(len(differences("node 1", stored, {"a": found})), 1, found)
+
+    def test_revocation_problems(self):
+        """A revoked token must work nowhere, and a valid one everywhere."""
+        self.assertEqual(revocation_problems({1, 2}, {"t": set()}, {1, 2}), [])
+        self.assertEqual(revocation_problems({1, 2}, {"t": {2}}, {1, 2}), ["the token t still works on nodes [2]"])
+        self.assertEqual(len(revocation_problems({1, 2}, {"t": set()}, {1})), 1)
+
+    def test_unexplained_rebuild_is_detected(self):
+        with closing(FaultCluster(namespaces=False)) as cluster:
+            node, line = cluster.nodes[1], "2.db has diverged; rebuilding it from another node\n"
+            node.log_file.write_text(line)
+            node.excuse_rebuilds()
+            self.assertEqual(node.mistakes(), [])
+            node.log_file.write_text(2 * line)
+            self.assertEqual(len(node.mistakes()), 1)
+
+    def test_damage_is_silent(self):
+        """SQLite reads a flipped bit and a lost write without an error."""
+        file, old = Path(self.mktemp()), Path(self.mktemp())
+
+        def execute(script: str = "") -> list[str]:
+            with closing(sqlite3.connect(file)) as database:
+                database.executescript(f"PRAGMA synchronous = OFF; {script}")
+                return [body for (body,) in database.execute("SELECT body FROM messages")]
+
+        execute("CREATE TABLE messages (body); INSERT INTO messages VALUES ('pay-100')")
+        old.write_bytes(file.read_bytes())
+        execute("INSERT INTO messages VALUES ('pay-200')")
+        self.assertEqual((flip_bit(file, b"pay-200"), execute()), (1, ["pay-100", "pay-201"]))
+        self.assertEqual((revert_pages(file, old, b"pay-201"), execute()), (1, ["pay-100"]))
 
 
 class LogTests(SynchronousTestCase):

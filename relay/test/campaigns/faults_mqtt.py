@@ -1,0 +1,139 @@
+"""MQTT clients for the fault campaign, and the checks of their results.
+
+Each node has a publisher and a subscriber, which fail over to the other nodes. One more subscriber is offline during
+each fault. All have persistent sessions that last for the whole campaign. Publishers send numbers to a durable channel,
+the odd ones with QoS 2 and the even ones with QoS 1.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Final
+
+from relay.client.aio import connect
+from relay.test.campaigns.faults_cluster import CLIENT, FaultCluster, cancel, read_history, until
+from relay.test.campaigns.mqtt_device import Device
+
+TOPIC: Final = "devices/numbers"
+FILTERS: Final = (TOPIC, TOPIC, "devices/+")
+CHANNEL: Final = "devices.numbers"
+SHARE: Final = 0.03
+"""Of the campaign's rate. Each message causes many replicated changes to the sessions."""
+SHOWN_MAX: Final = 5
+
+
+def qos_of(number: int) -> int:
+    """Return the QoS with which ``number`` is published."""
+    return 1 + number % 2
+
+
+class MqttLedger:
+    """Checks MQTT's delivery guarantees against the channel's history, one round at a time."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        self._stored: Counter[int] = Counter()
+        self._delivered: dict[str, Counter[int]] = {}
+
+    def check(
+        self, acknowledged: Sequence[int], history: Sequence[int], got: Mapping[str, Sequence[int]]
+    ) -> list[str]:
+        """Return the problems of a round, given what was acknowledged, stored and delivered during it."""
+        self.counts["acknowledged"] += len(acknowledged)
+        new = [number for number in dict.fromkeys(history) if number not in self._stored]
+        self._stored.update(history)
+        found = self._report("lost", "acknowledged and not stored", set(acknowledged) - self._stored.keys())
+        found += self._report("doubled", "stored twice with QoS 2", _repeated(history, self._stored))
+        for name, numbers in got.items():
+            delivered = self._delivered.setdefault(name, Counter())
+            first = [number for number in dict.fromkeys(numbers) if number not in delivered]
+            delivered.update(numbers)
+            found += self._report("lost", f"not delivered to {name}", set(new) - delivered.keys())
+            found += self._report("doubled", f"delivered twice to {name} with QoS 2", _repeated(numbers, delivered))
+            found += self._report("unstored", f"delivered to {name} and not stored", set(first) - self._stored.keys())
+            rank = {number: at for at, number in enumerate(new)}
+            for qos in (1, 2):  # MQTT orders only messages of the same QoS
+                ranks = [rank[number] for number in first if number in rank and qos_of(number) == qos]
+                late = [new[later] for earlier, later in itertools.pairwise(ranks) if later < earlier]
+                found += self._report("out_of_order", f"delivered out of order to {name}", late)
+        return found
+
+    def _report(self, kind: str, text: str, numbers: Iterable[int]) -> list[str]:
+        numbers = sorted(numbers)
+        self.counts[kind] += len(numbers)
+        return [f"{len(numbers)} MQTT messages were {text}: {numbers[:SHOWN_MAX]}"] if numbers else []
+
+
+def _repeated(numbers: Iterable[int], counts: Counter[int]) -> set[int]:
+    return {number for number in numbers if qos_of(number) == 2 and counts[number] > 1}
+
+
+class MqttDevices:
+    """Runs the MQTT clients. Call ``begin`` and ``end`` for each round, and finally ``close``."""
+
+    def __init__(self, cluster: FaultCluster, rate: float) -> None:
+        self.ledger = MqttLedger()
+        self._cluster = cluster
+        self._rate = rate * SHARE
+        self._next_node: dict[str, int] = {}  # by device, an index into the cluster's nodes
+        self._publishers = [self._device(f"publisher-{each}") for each in range(3)]
+        self._subscribers = [self._device(f"subscriber-{at}", each) for at, each in enumerate(FILTERS)]
+        self._offline = self._device("offline-subscriber", TOPIC)
+        self._connections: dict[Device, asyncio.Task[None]] = {}
+        self._sending: list[asyncio.Task[None]] = []
+        self._numbers = itertools.count(1)
+        self._compared = 0
+
+    async def begin(self) -> None:
+        """Spread the clients over the nodes again, so that every fault affects some, and start publishing."""
+        await cancel(self._connections.values())
+        for devices in (self._publishers, [*self._subscribers, self._offline]):
+            for at, device in enumerate(devices):
+                self._next_node[device.name] = at
+                self._connections[device] = asyncio.create_task(device.run())
+        if not await until(lambda: all(each.ready for each in self._connections)):
+            raise TimeoutError(f"cannot connect: {[each.name for each in self._connections if not each.ready]}")
+        await cancel([self._connections[self._offline]])
+        self._sending = [asyncio.create_task(self._send(each)) for each in self._publishers]
+
+    async def end(self) -> list[str]:
+        """Stop publishing, wait for the deliveries, and return the round's problems."""
+        await cancel(self._sending)
+        self._connections[self._offline] = asyncio.create_task(self._offline.run())
+        await until(lambda: not any(each.out for each in self._publishers))
+        found = [f"{each.name} gets no acknowledgement" for each in self._publishers if each.out]
+        async with await connect(next(iter(self._cluster.nodes.values())).url, options=CLIENT) as client:
+            page = await read_history(client, CHANNEL, after=self._compared)
+        self._compared = page.last
+        history = [int(each.body) for each in page.events]
+        subscribers = [*self._subscribers, self._offline]
+        wanted = set(history)
+        await until(lambda: all(each.sessions_lost or wanted <= dict(each.got).keys() for each in subscribers))
+        acknowledged = [number for each in self._publishers for number in each.acknowledged]
+        got = {each.name: [number for number, _ in each.got] for each in subscribers}
+        found += self.ledger.check(acknowledged, history, got)
+        for device in self._connections:
+            found += [f"{device.name} has lost its MQTT session"] * device.sessions_lost
+            device.got, device.acknowledged, device.sessions_lost = [], [], 0
+        return found
+
+    async def close(self) -> None:
+        """Disconnect all clients."""
+        await cancel([*self._sending, *self._connections.values()])
+
+    def _device(self, name: str, filter_: str = "") -> Device:
+        return Device(name, partial(self._dial, name), filter_)
+
+    async def _dial(self, name: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        nodes, at = list(self._cluster.nodes.values()), self._next_node[name]
+        self._next_node[name] += 1
+        return await asyncio.open_unix_connection(nodes[at % len(nodes)].folder / "mqtt")
+
+    async def _send(self, device: Device) -> None:
+        for number in self._numbers:
+            await device.publish(TOPIC, number, qos_of(number))
+            await asyncio.sleep(len(self._publishers) / self._rate)

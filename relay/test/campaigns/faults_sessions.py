@@ -1,0 +1,196 @@
+"""Faults that concern sessions: migration during leader changes, and revocation during a partition."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import jwt
+
+from relay.client.aio import Client, connect
+from relay.errors import RelayError, Unauthenticated
+from relay.test.campaigns.faults_cluster import (
+    GROUPS,
+    JWT_SECRET,
+    ONCE,
+    WAIT_S,
+    FaultNode,
+    cancel,
+    patiently,
+)
+from relay.test.campaigns.faults_messages import Follower
+from relay.test.campaigns.faults_scene import Scene
+
+MIGRATIONS: Final = 8
+MIGRATION_DELAY_S: Final = 0.03
+"""A client reconnects within this time of a leader change."""
+RETRY_S: Final = 0.5
+
+
+class Switch:
+    """A proxy on a Unix socket that can cut its client off and send it to another node, as a load balancer might."""
+
+    def __init__(self, path: Path, node: FaultNode) -> None:
+        self.url = f"unix:{path}"
+        self.node = node
+        self._path = path
+        self._pipes: set[asyncio.Task[None]] = set()
+        self._server: asyncio.Server | None = None
+
+    async def open(self) -> None:
+        """Start listening."""
+        self._server = await asyncio.start_unix_server(self._accept, self._path)
+
+    async def point_at(self, node: FaultNode) -> None:
+        """Close the current connection, and forward the next one to ``node``."""
+        self.node = node
+        await cancel(self._pipes)
+
+    async def close(self) -> None:
+        """Stop listening, and close the connection."""
+        assert self._server is not None
+        self._server.close()
+        await cancel(self._pipes)
+
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            node_reader, node_writer = await asyncio.open_unix_connection(self.node.folder / "socket")
+        except OSError:
+            writer.close()
+        else:
+            self._pipes.add(asyncio.create_task(_pipe(reader, node_writer)))
+            self._pipes.add(asyncio.create_task(_pipe(node_reader, writer)))
+
+
+async def _pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with closing(writer), suppress(OSError):
+        while data := await reader.read(1 << 16):
+            writer.write(data)
+            await writer.drain()
+
+
+async def migrations(scene: Scene, *, kill: bool) -> None:
+    """Move a session that publishes, subscribes and consumes from node to node while the leaders change.
+
+    With ``kill``, the leader dies during the first move, and the session alternates between the other nodes. Otherwise
+    all groups are transferred during each move. Its node never fails, so the session must survive.
+    """
+    nodes = scene.cluster.others(scene.leader.node) if kill else list(scene.cluster.nodes.values())
+    switch = Switch(scene.cluster.folder / "switch", nodes[0])
+    await switch.open()
+    scene.cleanups.append(switch.close)
+    migrant = await scene.messages.add_migrant(switch.url)
+    scene.strike(scene.leader.kill if kill else lambda: None)
+    for _ in range(MIGRATIONS):
+        leader = scene.dice.choice(nodes)
+        transfers = [] if kill else [scene.cluster.transfer(group, leader.node) for group in GROUPS]
+        target = scene.dice.choice([each for each in nodes if each is not switch.node])
+        await asyncio.gather(_migrate(scene, migrant, switch, target), *transfers)
+    await scene.hold()
+    if migrant.new_sessions:
+        scene.problems.append(f"{migrant.name} lost its session {migrant.new_sessions} times")
+
+
+async def _migrate(scene: Scene, migrant: Follower, switch: Switch, target: FaultNode) -> None:
+    await asyncio.sleep(scene.dice.uniform(0, MIGRATION_DELAY_S))
+    before = migrant.connections
+    await switch.point_at(target)
+    await scene.wait(lambda: migrant.connections > before, f"{migrant.name} cannot reach node {target.node}")
+    scene.injected += 1
+
+
+class Token:
+    """A JWT with an ID and a user of its own, and the sessions that have logged in with it."""
+
+    def __init__(self) -> None:
+        self.id = secrets.token_hex(8)
+        self._text = jwt.encode({"sub": self.id, "jti": self.id, "exp": int(time.time()) + 7200}, JWT_SECRET)
+        self._sessions: dict[int, Client] = {}
+
+    async def log_in(self, nodes: Iterable[FaultNode]) -> None:
+        """Open a session on each node."""
+        for node in nodes:
+            self._sessions[node.node] = await connect(node.url, token=self._text, options=ONCE)
+
+    async def revoke(self, node: FaultNode) -> None:
+        """Revoke the token through ``node``. Raises ``RelayError``."""
+        async with await connect(node.url, options=ONCE) as client:
+            await client.pull("$admin.token.revoke", {"token": self.id}, timeout_s=WAIT_S)
+
+    async def accepted_by(self, nodes: Iterable[FaultNode]) -> set[int]:
+        """Return the nodes that accept a new login."""
+        found = set()
+        for node in nodes:
+            with suppress(Unauthenticated):
+                await (await patiently(partial(connect, node.url, token=self._text, options=ONCE))).close()
+                found.add(node.node)
+        return found
+
+    async def served_by(self) -> set[int]:
+        """Return the nodes on which a session from ``log_in`` still works."""
+        found = set()
+        for node, client in self._sessions.items():
+            with suppress(RelayError):
+                await client.publish("probe", b"")
+                found.add(node)
+        return found
+
+    async def close(self) -> None:
+        """Close the sessions."""
+        await asyncio.gather(*(each.close() for each in self._sessions.values()))
+
+
+def revocation_problems(nodes: set[int], revoked: Mapping[str, set[int]], control: set[int]) -> list[str]:
+    """Return the problems, given the nodes on which each revoked token and a valid one work."""
+    found = [f"the token {name} still works on nodes {sorted(where)}" for name, where in revoked.items() if where]
+    if control != nodes:
+        found.append(f"a token that was not revoked does not work on nodes {sorted(nodes - control)}")
+    return found
+
+
+async def revocations(scene: Scene) -> None:
+    """Revoke a token on each side of a partition. Once it heals, neither may work anywhere."""
+    nodes, network = list(scene.cluster.nodes.values()), scene.network
+    isolated = scene.dice.choice(nodes)
+    majority = scene.cluster.others(isolated.node)
+    on_majority, on_minority, control = tokens = Token(), Token(), Token()
+    for token in tokens:
+        scene.cleanups.append(token.close)
+        await token.log_in(nodes)
+
+    def cut() -> None:
+        for other in majority:
+            network.cut(isolated.node, other.node)
+            network.cut(other.node, isolated.node)
+
+    async def revoke_on_minority() -> None:
+        try:
+            await on_minority.revoke(isolated)
+        except RelayError as error:
+            if error.outcome == "not_done":
+                scene.problems.append(f"a revocation that takes effect was reported as not done: {error!r}")
+        else:
+            scene.problems.append(f"node {isolated.node} confirmed a revocation without a majority")
+
+    scene.strike(cut)
+    try:
+        await asyncio.gather(patiently(partial(on_majority.revoke, majority[0])), revoke_on_minority(), scene.hold())
+    finally:
+        network.mend()
+    scene.injected += 2
+    revoked = {"revoked by the majority": on_majority, "revoked by the minority": on_minority}
+    until_s = time.monotonic() + WAIT_S
+    while True:
+        works = {name: await each.served_by() or await each.accepted_by(nodes) for name, each in revoked.items()}
+        valid = await control.served_by() & await control.accepted_by(nodes)
+        problems = revocation_problems(set(scene.cluster.nodes), works, valid)
+        if not problems or time.monotonic() > until_s:
+            scene.problems += problems
+            return
+        await asyncio.sleep(RETRY_S)

@@ -1,0 +1,129 @@
+"""An MQTT 3.1.1 client with a persistent session, which reconnects and retransmits as the specification requires."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from typing import Any, Final
+
+from relay.dialects.mqtt import codec
+from relay.dialects.mqtt.codec import Reader
+from relay.dialects.mqtt.framing import PacketFramer
+from relay.test.support.fixtures.mqtt import V3, ack, connect, packet_in, publish, subscribe
+
+PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBACK = 0x30, 0x40, 0x50, 0x62, 0x70, 0x90
+SERVER_UNAVAILABLE: Final = 3
+SUBSCRIBE_ID: Final = 0xFFFF
+IN_FLIGHT_MAX: Final = 20
+CONNACK_S: Final = 15.0
+RECONNECT_S: Final = 0.02
+
+Dial = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
+
+
+class Device:
+    """Publishes numbers, or subscribes to ``filter_`` with QoS 2. It is connected while ``run`` is running.
+
+    Attributes:
+        got: The number and QoS of each delivery. As in any client, a QoS 2 packet ID counts once until it is released.
+        acknowledged: The numbers for which PUBACK or PUBREC has arrived.
+        out: The packets to retransmit after a reconnect, by packet ID.
+        sessions_lost: How often the server no longer had the session.
+    """
+
+    def __init__(self, name: str, dial: Dial, filter_: str = "") -> None:
+        self.name = name
+        self.got: list[tuple[int, int]] = []
+        self.acknowledged: list[int] = []
+        self.out: dict[int, bytes] = {}
+        self.sessions_lost = 0
+        self._dial = dial
+        self._filter = filter_
+        self._subscribed = not filter_
+        self._has_session = False
+        self._numbers: dict[int, int] = {}
+        self._unreleased: set[int] = set()
+        self._room = asyncio.Event()
+        self._writer: asyncio.StreamWriter | None = None
+        self._id = 0
+
+    @property
+    def ready(self) -> bool:
+        """Whether it is connected, and its subscription has been confirmed."""
+        return self._writer is not None and self._subscribed
+
+    async def run(self) -> None:
+        """Stay connected until cancelled."""
+        while True:
+            with suppress(OSError, EOFError):
+                reader, writer = await self._dial()
+                with closing(writer):
+                    await self._serve(reader, writer)
+            await asyncio.sleep(RECONNECT_S)
+
+    async def publish(self, topic: str, number: int, qos: int) -> None:
+        """Send ``number``, after waiting until fewer than ``IN_FLIGHT_MAX`` messages are in flight."""
+        while len(self.out) >= IN_FLIGHT_MAX:
+            self._room.clear()
+            await self._room.wait()
+        self._id = self._id % 60_000 + 1
+        body = b"%d" % number
+        self._numbers[self._id] = number
+        self.out[self._id] = publish(topic, body, qos, self._id, again=True)
+        self._write(publish(topic, body, qos, self._id))
+
+    def _write(self, packet: bytes) -> None:
+        if self._writer is not None and not self._writer.is_closing():
+            self._writer.write(packet)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(connect(self.name, V3, clean=False))
+        async with asyncio.timeout(CONNACK_S):
+            _, _, present, code = await reader.readexactly(4)
+        if code == SERVER_UNAVAILABLE:
+            return
+        assert code == 0, f"{self.name} was rejected with code {code}"
+        if self._has_session and not present:
+            self.sessions_lost += 1
+            self._subscribed = not self._filter
+            self._unreleased.clear()
+        self._has_session = True
+        if not self._subscribed:
+            writer.write(subscribe(SUBSCRIBE_ID, self._filter, options=2))
+        writer.write(b"".join(self.out.values()))
+        self._writer = writer
+        frames = PacketFramer()
+        try:
+            while data := await reader.read(65_536):
+                frames.feed(data)
+                while (found := frames.next(codec.LENGTH_MAX)) is not None:
+                    first, start, end = found
+                    self._handle(first, packet_in(first, Reader(frames.data, start, end), V3))
+        finally:
+            self._writer = None
+
+    def _handle(self, first: int, packet: Any) -> None:
+        if first & 0xF0 == PUBLISH:
+            if packet.qos < 2 or packet.id not in self._unreleased:
+                self.got.append((int(packet.payload), packet.qos))
+            if packet.qos == 2:
+                self._unreleased.add(packet.id)
+            if packet.qos:
+                self._write(ack(PUBREC if packet.qos == 2 else PUBACK, packet.id))
+            return
+        id_ = packet[1]
+        if first in (PUBACK, PUBREC) and id_ in self._numbers:
+            self.acknowledged.append(self._numbers.pop(id_))
+        if first in (PUBACK, PUBCOMP):
+            self.out.pop(id_, None)
+            self._room.set()
+        elif first == PUBREC:
+            self.out[id_] = ack(PUBREL, id_)
+            self._write(self.out[id_])
+        elif first == PUBREL:
+            self._unreleased.discard(id_)
+            self._write(ack(PUBCOMP, id_))
+        elif first == SUBACK:
+            assert packet[2] == 2, f"the subscription of {self.name} was answered with {packet[2]}"
+            self._subscribed = True

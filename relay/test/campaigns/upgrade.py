@@ -1,0 +1,159 @@
+"""Upgrades a three-node cluster from an earlier version, one node at a time and under load.
+
+    python -m relay.test.campaigns.upgrade --revision f7e17f4
+        install that revision of this repository into a temporary virtual environment
+    python -m relay.test.campaigns.upgrade --python /opt/old/.venv/bin/python
+        use an existing installation
+
+The clients and checks are those of the ``faults`` campaign, and each step is one of its rounds. While the versions are
+mixed, each leads all Raft groups for a while and sends a snapshot of every group to the other. Histories, queues, keys
+and a revocation from before the upgrade and from each step must be there at the end, after a crash of all nodes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import signal
+import subprocess
+import sys
+import tempfile
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import relay
+from relay.cli.raft_run import ask
+from relay.client.aio import connect
+from relay.test.campaigns import faults
+from relay.test.campaigns.faults_canaries import Canaries
+from relay.test.campaigns.faults_cluster import CLIENT, GROUPS, FaultCluster, FaultNode, patiently
+from relay.test.campaigns.faults_kinds import FAULTS, Fault
+from relay.test.campaigns.faults_scene import Scene
+from relay.test.campaigns.faults_sessions import Token, revocation_problems
+
+BALLAST_CHANNELS: Final = ("ballast.0", "ballast.3", "ballast.6")
+"""One in each Raft group that stores channels."""
+BALLAST_BYTES: Final = 1 << 17
+BALLAST_MESSAGES: Final = 32
+"""Together enough for several snapshots of a group, after which its log no longer reaches back to a stopped node."""
+AUDIT_S: Final = 4.0
+"""Time for the upgraded nodes to start using their new features, and to compare the digests of their replicas."""
+
+
+class Upgrade(faults.Campaign):
+    """A campaign whose rounds are the steps of a rolling upgrade from the installation of ``python``."""
+
+    def __init__(self, options: argparse.Namespace, python: str) -> None:
+        super().__init__(options)
+        self._python = python
+        self._canaries = Canaries()
+        self._revoked = Token()
+
+    def create_cluster(self) -> FaultCluster:
+        """Create a cluster of old nodes on loopback."""
+        cluster = FaultCluster(namespaces=False, profile=self.options.profile)
+        for node in cluster.nodes.values():
+            node.python = self._python
+        return cluster
+
+    def plan(self) -> list[Fault]:
+        """Return the steps."""
+        steps = {
+            "all-old": self._all_old,
+            "upgrade-1": partial(self._restart, 1, upgrade=True, snapshots=True),  # only old nodes can send them
+            "new-leads": partial(self._lead, 1),
+            "upgrade-2": partial(self._restart, 2, upgrade=True, snapshots=False),
+            "snapshots-to-old": partial(self._restart, 3, upgrade=False, snapshots=True),  # only new nodes can
+            "old-leads": partial(self._lead, 3),
+            "upgrade-3": partial(self._restart, 3, upgrade=True, snapshots=False),
+            "all-new": partial(self._lead, 2, hold_s=AUDIT_S),
+            "kill-all": self._finish,
+        }
+        return [Fault(name, step) for name, step in steps.items()]
+
+    async def _all_old(self, scene: Scene) -> None:
+        await patiently(partial(self._revoked.revoke, scene.leader))
+        await self._lead(scene.leader.node, scene)
+
+    async def _lead(self, number: int, scene: Scene, hold_s: float = 1.0) -> None:
+        node = scene.cluster.nodes[number]
+        scene.strike(lambda: None)
+        await scene.lead(node)
+        await self._canaries.store(node)
+        await scene.hold(hold_s=hold_s)
+        await self._check(scene)
+
+    async def _restart(self, number: int, scene: Scene, *, upgrade: bool, snapshots: bool) -> None:
+        node, other = scene.cluster.nodes[number], scene.cluster.others(number)[0]
+        scene.strike(partial(node.signal, signal.SIGTERM))
+        await scene.hold()
+        await scene.stopped(node)
+        scene.check_sessions()
+        await self._canaries.store(other)
+        if snapshots:
+            await _write_ballast(other)
+        if upgrade:
+            node.python = sys.executable
+        node.start()
+        await scene.cluster.healthy()
+        await self._check(scene)
+        received = await node.metric("relay_cluster_snapshots_total", 'what="received"')
+        scene.injected += int(received)
+        if snapshots and received < len(GROUPS):
+            scene.problems.append(f"node {number} received {received:g} snapshots, for {len(GROUPS)} groups")
+
+    async def _finish(self, scene: Scene) -> None:
+        await FAULTS["kill-all"].run(scene)
+        await scene.verify(self._canaries, scene.cluster.nodes[1])
+        await self._check(scene)
+
+    async def _check(self, scene: Scene) -> None:
+        nodes = list(scene.cluster.nodes.values())
+        for node in nodes:
+            scene.problems += await self._canaries.check(node)
+        revoked = {"revoked before the upgrade": await self._revoked.accepted_by(nodes)}
+        scene.problems += revocation_problems(set(scene.cluster.nodes), revoked, await Token().accepted_by(nodes))
+
+
+async def _write_ballast(node: FaultNode) -> None:
+    """Write so much to every group that its log is compacted."""
+    async with await connect(node.url, options=CLIENT) as client:
+        writes = [partial(client.publish, channel, bytes(BALLAST_BYTES)) for channel in BALLAST_CHANNELS]
+        writes.append(partial(ask, client, "put", key="ballast", value="-" * BALLAST_BYTES))
+        for _ in range(BALLAST_MESSAGES):
+            await asyncio.gather(*map(patiently, writes))
+
+
+def install(revision: str, folder: Path) -> str:
+    """Install a revision of this repository into ``folder``, and return its interpreter."""
+    source, python = folder / "source", folder / "venv" / "bin" / "python"
+    source.mkdir()
+    run = partial(subprocess.run, check=True)
+    archive = run(["git", "archive", revision], cwd=Path(relay.__file__).parents[1], stdout=subprocess.PIPE).stdout
+    run(["tar", "-x"], cwd=source, input=archive)
+    run([sys.executable, "-m", "venv", str(folder / "venv")])
+    run([str(python), "-m", "pip", "install", "--quiet", str(source)], stdout=sys.stderr)
+    return str(python)
+
+
+def main(arguments: list[str]) -> int:
+    """Run the command and return its exit status."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    old = parser.add_mutually_exclusive_group(required=True)
+    old.add_argument("--revision", help="the Git revision to upgrade from")
+    old.add_argument("--python", type=Path, help="the interpreter of an installation to upgrade from")
+    faults.add_load_options(parser)
+    options = parser.parse_args(arguments)
+    if options.python and not options.python.with_name("twistd").is_file():
+        parser.error(f"there is no twistd next to {options.python}; give the python of a virtual environment")
+    with tempfile.TemporaryDirectory(prefix="relay-upgrade-") as folder:
+        try:
+            python = str(options.python.absolute()) if options.python else install(options.revision, Path(folder))
+        except subprocess.CalledProcessError as error:
+            parser.error(f"cannot install {options.revision}: {error}")
+        return faults.run_and_report(Upgrade(options, python))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
