@@ -57,7 +57,9 @@ class AgeClock:
             least = min(least, max(begin, since) + ahead)
             if begin <= since:
                 return least
-        return min(least, since + steps[0][1])
+        # Data from before the first reading was stamped by an earlier process or by another node. If this process
+        # started with a clock that was ahead and has since been corrected, that data has the corrected time.
+        return min(least, since + steps[0][1], wall - length_ms)
 
     def end_ms(self, length_ms: int) -> int:
         """Return the time to use as "now" when checking whether an item has expired.

@@ -23,7 +23,7 @@ class PastTests(SynchronousTestCase):
     @settings(max_examples=150, deadline=None)
     @given(st.lists(st.tuples(st.integers(1, 40), st.integers(-5, 5)), max_size=8), st.integers(0, 60))
     def test_past_time_matches_reference_model(self, changes, length):
-        """The least of what it has shown in that time, and what it would have shown before the beginning."""
+        """The least of what it has shown in that time, and before the beginning, by its first or current setting."""
         shown = [*range(1000 - length, 1000)]
         wall = steady = 1000
 
@@ -37,7 +37,15 @@ class PastTests(SynchronousTestCase):
                 wall, steady = wall + 1, steady + 1
             ask()
             wall += step * STEP_MS
-            self.assertEqual(ask(), min([*shown[len(shown) - length :], wall]))
+            by_current_clock = wall - length if steady - length < 1000 else wall
+            self.assertEqual(ask(), min([*shown[len(shown) - length :], by_current_clock]))
+
+    def test_corrected_clock_does_not_expire_data_from_elsewhere(self):
+        """A node starts three days ahead, adopts its cluster's time, and is given a history that is an hour old."""
+        wall = 13 * DAY_MS
+        past = AgeClock(lambda: wall, lambda: 0)
+        wall = 10 * DAY_MS
+        self.assertEqual(past.before_ms(DAY_MS), 9 * DAY_MS)
 
 
 class SetClock(Contract):
