@@ -75,6 +75,7 @@ class Campaign:
         self.rounds: Counter[str] = Counter()
         self.counts: dict[str, Counter[str]] = defaultdict(Counter)
         self.problems: list[str] = []
+        self._logged: set[str] = set()
         self.leaders: dict[int, set[int]] = defaultdict(set)  # by term
 
     async def run(self) -> dict[str, Any]:
@@ -94,7 +95,8 @@ class Campaign:
             await traffic.open()
             for number, fault in enumerate(plan):
                 await self._round(number, fault, cluster, traffic, messages, devices)
-                if self.problems or (options.seconds and time.monotonic() - begun > options.seconds):
+                late = options.seconds and time.monotonic() - begun > options.seconds
+                if late or (self.problems and not options.keep_going):
                     break
         except (TimeoutError, RelayError, asyncio.CancelledError) as error:  # a signal also ends with a report
             done, frames = self.rounds.total(), traceback.extract_tb(error.__traceback__)
@@ -168,7 +170,9 @@ class Campaign:
             for cleanup in scene.cleanups:
                 await cleanup()
         problems = of_messages + of_mqtt + await self._compare(cluster, traffic, starts, gone)
-        problems += [each for node in cluster.nodes.values() for each in node.mistakes()]
+        logged = {each for node in cluster.nodes.values() for each in node.mistakes()}
+        problems += sorted(logged - self._logged)
+        self._logged |= logged
         counts = self.counts[fault.name]
         counts.update(traffic.record.counts())
         counts["injected"] += scene.injected
@@ -336,6 +340,7 @@ def add_load_options(made: argparse.ArgumentParser) -> None:
     made.add_argument("--rate", type=float, default=600.0, help="single publications and puts a second, in all")
     made.add_argument("--batched-rate", type=float, default=0.0, help="further publications a second, in batches")
     made.add_argument("--profile", choices=("lan", "wan"), default="lan", help="the nodes' timing")
+    made.add_argument("--keep-going", action="store_true", help="continue after a round that has problems")
     made.add_argument("--json", action="store_true")
     made.add_argument("--verbose", action="store_true", help="a line for each round")
 
