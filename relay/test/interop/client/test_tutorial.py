@@ -177,6 +177,14 @@ class ApplicationTests(TutorialCase):
             self.expect(tab, ".online li", ["ann", "bob"])
             self.expect(tab, ".messages li p", ["@bob <b>ready</b>?", "Yes, @ann"])
         self.expect(ann, ".mentions span", ["Yes, @ann"])
+
+        # A reload stays in the room.
+        ann.driver.refresh()
+        self.expect(ann, ".room h1", ["# design"])
+        self.expect(ann, ".messages li p", ["@bob <b>ready</b>?", "Yes, @ann"])
+        self.expect(ann, ".online li", ["ann", "bob"])
+
+        # A user who switches rooms leaves the list of names.
         bob.one("nav button").click()
         self.expect(ann, ".online li", ["ann"])
         self.assertEqual(ann.complaints() + bob.complaints(), [])

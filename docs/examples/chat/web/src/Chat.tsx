@@ -1,11 +1,12 @@
-import { useState } from "react";
+import { useEffect, useState } from "react";
 import { useConnection } from "relay-messaging/react";
 import type { Me } from "./api";
 import { Mentions } from "./Mentions";
 import { Room } from "./Room";
 
 export function Chat({ me }: { me: Me }) {
-  const [current, setCurrent] = useState(me.rooms[0]);
+  const [current, setCurrent] = useState(me.rooms.find((room) => room === sessionStorage.room) ?? me.rooms[0]);
+  useEffect(() => sessionStorage.setItem("room", current), [current]);
   const { status, error, reconnect } = useConnection();
   return (
     <div className="chat">
