@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import Sequence
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
@@ -70,6 +71,7 @@ class RelayService(MultiService):
         self._ports: Sequence[str] = ()
         self._levels = LogLevelFilter(config.log)
         self._ticker: LoopingCall | None = None
+        self._early_log: deque[LogEvent] = deque(maxlen=config.api.log_lines_max)
         self._failed = False
         self._stopping: Deferred[Any] | None = None
 
@@ -114,7 +116,9 @@ class RelayService(MultiService):
 
     def observe_log(self, event: LogEvent) -> None:
         """Keep a log event for the console's log page. This is a log observer that the application may install."""
-        if self.parts is not None:
+        if self.parts is None:
+            self._early_log.append(event)
+        else:
             self.parts[AdminService].log_buffer(event)
 
     # --- starting and stopping --------------------------------------------------------------------------------------
@@ -183,6 +187,8 @@ class RelayService(MultiService):
             )  # fmt: skip
             parts.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
             self.parts = parts
+            while self._early_log:
+                self.observe_log(self._early_log.popleft())
         return self.parts
 
     def _worker_identity(self) -> WorkerIdentity | None:

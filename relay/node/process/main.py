@@ -122,6 +122,7 @@ class Node(RelayService):
 
     def privilegedStartService(self) -> None:
         """Create the services and open the ports, before twistd drops root privileges."""
+        globalLogPublisher.addObserver(cast(ILogObserver, self.observe_log))
         make_steady(self.reactor)
         share_heaps()
         shorten_switch_interval()
@@ -160,7 +161,6 @@ class Node(RelayService):
         if self.parts is None:
             self.privilegedStartService()
         with self._exit_on_config_error():
-            globalLogPublisher.addObserver(cast(ILogObserver, self.observe_log))
             super().startService()
         reactor = self.reactor
         self._signals = Signals(reactor, self._drain, self._reload, self._reopen_log)
