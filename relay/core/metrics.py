@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
+from relay.core.publication_counter import PublicationCounter
+
 KIND_ROWS: Final = 256
 
 
@@ -31,9 +33,9 @@ class Metrics:
     __slots__ = (
         "accepted", "bytes_in", "bytes_out", "closes", "deadlines", "delivered", "drops", "errors", "frames_in",
         "frames_out", "goodbyes", "handler_calls", "handler_seconds", "held", "hook_errors", "hook_seconds", "lag_s",
-        "lag_s_max", "orphans", "queue_acked", "queue_dead", "queue_delivered", "queue_expired", "queue_put",
-        "queue_returned", "recovered", "refused", "resumed", "sessions_ended", "sessions_started", "unwritten",
-        "webhooks",
+        "lag_s_max", "orphans", "publications", "queue_acked", "queue_dead", "queue_delivered", "queue_expired",
+        "queue_put", "queue_returned", "recovered", "refused", "resumed", "sessions_ended", "sessions_started",
+        "unwritten", "webhooks",
     )  # fmt: skip
 
     def __init__(
@@ -66,6 +68,8 @@ class Metrics:
         """Calls that timed out."""
         self.orphans = 0
         """Replies that matched no pending call."""
+        self.publications: PublicationCounter | None = None
+        """Counts publications by channel. It is set only while an operator is watching their rates."""
         self.queue_put = 0
         """Messages accepted by queues. The other ``queue_…`` counters track what happened to them."""
         self.queue_delivered = 0

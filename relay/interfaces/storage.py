@@ -87,6 +87,20 @@ class IEventHistory(IHistory):
         """
 
 
+class IHistoryCatalog(Interface):
+    """Lists the channels of a history that is stored in this process. ``done`` works as in ``IHistory``."""
+
+    def names(realm: str, after: str, done: Callable[[tuple[Sequence[str], str] | RelayError], None]) -> None:
+        """List the next channels whose names sort after ``after``.
+
+        ``done`` receives the names, in any order, and ``after`` for the next call, or "" if there are no more. A store
+        may include earlier names, and channels whose publications have all expired.
+        """
+
+    def counts(realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
+        """Count the stored publications of each of ``names`` that has any."""
+
+
 class IQueueStore(Interface):
     """Stores queue messages, by realm and queue, until they are acknowledged.
 

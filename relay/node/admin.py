@@ -69,8 +69,11 @@ class AdminService(NodeService):
         dispatcher.join(self._fanout)
         self._remote_requests = RemoteRequestHandler(dispatcher, workers)
         MessageOperations(dispatcher, hub, core.router, requester)
-        ChannelOperations(dispatcher, hub, core.router, core.sessions.memberships, requester)
-        QueueOperations(dispatcher, hub, core.router.queues, requester)
+        channels = ChannelOperations(
+            dispatcher, hub, core.router, core.sessions.memberships, requester, node.history_catalogs, gate.lane
+        )
+        queues = QueueOperations(dispatcher, hub, core.router.queues, requester)
+        self._samplers = channels.activity, queues.activity
         authenticators = node[AuthService]
         SessionOperations(dispatcher, hub, core.sessions, authenticators.revocations)
         UserOperations(dispatcher, hub, core.router, core.sessions.memberships)
@@ -79,7 +82,7 @@ class AdminService(NodeService):
         ClusterOperations(dispatcher, member, node[HealthService].summary)
         TokenOperations(dispatcher, lambda: node.config.auth.jwt, authenticators.of_token, hub.wall)
         self._traces = TraceOperations(dispatcher, hub, config.api, self._fanout)
-        ConfigOperations(dispatcher, lambda: settings(node.config), node.file)
+        ConfigOperations(dispatcher, lambda: settings(node.config), node.file, lambda: node.config.auth.jwt)
         self.log_buffer = LogBuffer(config.api.log_lines_max, self._admits)
         self._levels = node.levels
         LoggerOperations(dispatcher, node.levels, node.reactor, hub.wall)
@@ -128,6 +131,8 @@ class AdminService(NodeService):
         """Sample the console's statistics, and expire temporary log levels."""
         self._levels.expire(now_s)
         self._figures.take()
+        for sampler in self._samplers:
+            sampler.tick(now_s)
 
     def _install_guard(self, config: Config) -> None:
         self._core.hub.guards[PREFIX] = SystemProcedureGuard(

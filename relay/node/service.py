@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from prometheus_client.registry import Collector
 
     from relay.admin.handlers.config import ConfigFile
+    from relay.interfaces.storage import IHistoryCatalog
     from relay.node.workers.identity import WorkerIdentity
 
 log = Logger(namespace="relay.parts")
@@ -75,6 +76,10 @@ class NodeService(Service):
 
         This is called for every health check and once per tick, so it should only read state that is in memory.
         """
+        return ()
+
+    def history_catalogs(self) -> Iterable[IHistoryCatalog]:
+        """Return the history stores whose data the service holds in this process."""
         return ()
 
     def drain(self) -> Deferred[None] | None:
@@ -145,6 +150,10 @@ class NodeServices(MultiService):
     def problems(self) -> list[Problem]:
         """Return the current problems of this process's running services."""
         return [problem for each in self._made.values() if each.running for problem in each.problems()]
+
+    def history_catalogs(self) -> list[IHistoryCatalog]:
+        """Return the history stores of this process's running services."""
+        return [catalog for each in self._made.values() if each.running for catalog in each.history_catalogs()]
 
     def reconfigure(self, config: Config) -> None:
         """Apply ``config`` to every service. On ``ConfigError``, roll back to the current configuration."""

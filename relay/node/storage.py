@@ -11,6 +11,7 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from relay.interfaces.problems import Problem
+from relay.interfaces.storage import IHistoryCatalog
 from relay.node.data_layout import check_data_directory
 from relay.node.service import NodeService, NodeServices
 from relay.store.factory import StoreFactory
@@ -71,6 +72,10 @@ class StorageService(NodeService):
             yield disk_problem(f"the disk of the data directory has only {free} bytes free")
         if self.stores.damage:
             yield Problem("damage", self.stores.damage)
+
+    def history_catalogs(self) -> list[IHistoryCatalog]:
+        """Return the node's own history stores."""
+        return self.stores.catalogs()
 
     def startService(self) -> None:
         """Open the stores. May raise ``ConfigError``."""

@@ -23,6 +23,7 @@ from twisted.logger import Logger
 
 from relay.config.store import Store
 from relay.interfaces import IHistory, ILastValues, IPresence, IQueueStore, ISessionStore
+from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
 from relay.store.memory.store import MemoryStore
 
@@ -98,6 +99,10 @@ class StoreFactory:
         """The store for persistent sessions, or None without SQLite. Raises ``ConfigError``."""
         store = self._durable()
         return None if isinstance(store, MemoryStore) else store.sessions
+
+    def catalogs(self) -> list[IHistoryCatalog]:
+        """Return the catalogs of the history stores that are in use."""
+        return [each.history for each in (self._memory, self._sqlite) if each is not None]
 
     def transferable_history(self) -> TransferableHistory:
         """Create an in-memory history that can be moved to another process.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -10,7 +11,9 @@ from twisted.internet.defer import Deferred
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import value_of
 from relay.admin.handlers.router_requests import RouterRequester
-from relay.admin.pagination import chosen, named, page
+from relay.admin.handlers.stored_channels import StoredChannels
+from relay.admin.monitoring.activity import ChannelActivity
+from relay.admin.pagination import chosen, decode_cursor, named, page
 from relay.admin.schema import channels as table
 from relay.admin.schema.channels import (
     AskChannel,
@@ -40,12 +43,19 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.channels.memberships import Memberships
+    from relay.core.fastpath.route_cache import FastPath
     from relay.core.hub import Hub
     from relay.core.router import Router
+    from relay.interfaces.storage import IHistoryCatalog
 
 
 class ChannelOperations:
-    """Handles the ``channel.*`` operations."""
+    """Handles the ``channel.*`` operations.
+
+    Args:
+        catalogs: Returns the history stores of this process.
+        lane: The node's fast path, if it has one.
+    """
 
     def __init__(
         self,
@@ -54,7 +64,11 @@ class ChannelOperations:
         router: Router,
         memberships: Memberships,
         requester: RouterRequester,
+        catalogs: Callable[[], Iterable[IHistoryCatalog]] = tuple,
+        lane: FastPath | None = None,
     ) -> None:
+        self.activity = ChannelActivity(hub, lane)
+        self._stored = StoredChannels(hub.clock, catalogs)
         self._hub = hub
         self._router = router
         self._memberships = memberships
@@ -69,22 +83,52 @@ class ChannelOperations:
         dispatcher.register(table.REMOVE, self._remove)
 
     async def _list(self, request: ListChannels, caller: Caller) -> ChannelPage:
-        realm = self._hub.realms.get(caller.realm or "default")
-        known = {} if realm is None else realm.channels
+        realm, activity = caller.realm or "default", self.activity
+        known = self._hub.realms[realm].channels if realm in self._hub.realms else {}
+        matches = chosen(request.pattern, request.search)
+        if request.samples or request.order == "rate":
+            activity.watch()
 
-        fits = chosen(request.pattern, request.search)
+        def fits(name: str) -> bool:
+            return matches(name) and is_allowed(caller.may, "subscribe", "channel", name)
 
         def members(name: str) -> int:
             channel = known.get(name)
             return 0 if channel is None else len(channel.members)
 
-        found, after = await page(
-            self._hub.clock, named(known, request.pattern, caller.only),
-            lambda name: fits(name) and is_allowed(caller.may, "subscribe", "channel", name), request.after,
-            request.limit, members if request.order == "members" else None,
+        def per_minute(name: str) -> int:
+            return activity.per_minute(realm, name)
+
+        rank = {"members": members, "rate": per_minute}.get(request.order)
+        others = await self._without_subscribers(request, caller, fits, rank) if request.stored else ()
+        candidates = [*named(known, request.pattern, caller.only), *(each for each in others if each not in known)]
+        found, after = await page(self._hub.clock, candidates, fits, request.after, request.limit, rank)
+        stored = await self._stored.counts(realm, found) if request.stored else {}
+        shown = tuple(
+            ChannelShown(
+                channel=each, members=members(each), stored=stored.get(each, 0), per_minute=per_minute(each),
+                rates=activity.rates(realm, each, request.samples),
+            )
+            for each in found
+            if request.stored or each in known
         )  # fmt: skip
-        shown = [ChannelShown(channel=each, members=len(known[each].members)) for each in found if each in known]
-        return ChannelPage(channels=tuple(shown), next=after)
+        return ChannelPage(channels=shown, next=after)
+
+    async def _without_subscribers(
+        self, request: ListChannels, caller: Caller, fits: Callable[[str], bool], rank: Callable[[str], int] | None
+    ) -> Collection[str]:
+        """Return the channels with a history or recent publications that may belong on the requested page."""
+        realm = caller.realm or "default"
+        active = set(self.activity.names(realm))
+        if caller.only or (request.pattern and not names.is_pattern(request.pattern)):
+            wanted = caller.only or (request.pattern,)
+            return {*await self._stored.counts(realm, wanted), *active.intersection(wanted)}
+        # Channels that only a store knows have rank 0, so they follow all ranked ones, in the order of their names.
+        ranked, after = decode_cursor(request.after, rank is not None)
+        stored = await self._stored.first(
+            realm, lambda name: fits(name) and not (rank and rank(name)), "" if ranked else after, request.limit + 1
+        )
+        return active.union(stored)
 
     def _show(self, request: AskChannel, caller: Caller) -> ChannelSeen:
         name = request.channel

@@ -8,6 +8,7 @@ from typing import Protocol
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import node as table
 from relay.admin.schema.node import CheckConfig, ConfigChanges, ConfigShown, ReloadConfig, SettingShown, ShowConfig
+from relay.config.auth import Jwt
 from relay.config.types import Sent
 from relay.errors import BadBody, ConfigError, Conflict, Unsupported
 
@@ -32,11 +33,21 @@ class ConfigFile(Protocol):
 
 
 class ConfigOperations:
-    """Handles ``node.config``, ``node.check`` and ``node.reload``. ``settings`` returns the active settings."""
+    """Handles ``node.config``, ``node.check`` and ``node.reload``.
+
+    Args:
+        settings: Returns the active settings.
+        issuers: Returns the entries of ``auth.jwt``.
+    """
 
     def __init__(
-        self, dispatcher: AdminDispatcher, settings: Callable[[], Iterable[SettingShown]], file: ConfigFile | None
+        self,
+        dispatcher: AdminDispatcher,
+        settings: Callable[[], Iterable[SettingShown]],
+        file: ConfigFile | None,
+        issuers: Callable[[], Iterable[Jwt]] = tuple,
     ) -> None:
+        self._issuers = issuers
         self._settings = settings
         self._file = file
         dispatcher.register(table.CONFIG, self._show)
@@ -46,7 +57,8 @@ class ConfigOperations:
     def _show(self, request: ShowConfig, caller: Caller) -> ConfigShown:
         caller.require_node_wide()
         path = None if self._file is None else self._file.path
-        return ConfigShown(file=path or "", settings=tuple(self._settings()))
+        issuers = tuple(each.name for each in self._issuers() if each.secret is not None)
+        return ConfigShown(file=path or "", settings=tuple(self._settings()), issuers=issuers)
 
     def _check(self, request: CheckConfig, caller: Caller) -> ConfigChanges:
         if not request.text:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import time
+from collections import deque
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.metrics import resident_bytes
 from relay.admin.monitoring.log_buffer import LogBuffer
 from relay.admin.monitoring.rejection_log import RejectionLog
-from relay.admin.monitoring.timeseries import Sample, TimeSeries
+from relay.admin.monitoring.timeseries import MINUTE, Sample, TimeSeries
 from relay.admin.schema import node as table
 from relay.admin.schema.node import (
     AskFigures,
@@ -19,10 +21,13 @@ from relay.admin.schema.node import (
     ListenerShown,
     LogShown,
     NodeShown,
+    PathCount,
     RefusalsShown,
     ShowNode,
 )
+from relay.core.fastpath.route_cache import count_paths
 from relay.util.version import release
+from relay.wire import kinds
 
 if TYPE_CHECKING:
     from relay.config import Listener
@@ -30,6 +35,8 @@ if TYPE_CHECKING:
 
 Listeners = Callable[[], Mapping[str, tuple["Listener", int]]]
 """Returns each listener and its connection count, by label."""
+MESSAGES: Final = (kinds.PUBLISH, kinds.EVENT, kinds.PUSH, kinds.PULL)
+"""The kinds of frame that count as messages. The others are replies and control frames."""
 
 
 class NodeOperations:
@@ -52,6 +59,7 @@ class NodeOperations:
         self._draining = draining
         self._started_at = admission.hub.wall()
         self.figures = TimeSeries(self._sample)
+        self._paths: deque[dict[str, int]] = deque(maxlen=MINUTE + 1)
         self._refusals = refusals
         self._lines = lines
         dispatcher.register(table.SHOW_NODE, self._show)
@@ -64,10 +72,14 @@ class NodeOperations:
         metrics = hub.metrics
         # Only stalled connections have data queued for any length of time.
         waiting = sum(outbox.queued_bytes for outbox in hub.flusher.stalled)
+        self._paths.append(count_paths(self._admission.lane, metrics))
         return Sample(
-            sum(metrics.frames_in), sum(metrics.frames_out), sum(metrics.errors.values()),
-            sum(metrics.refused.values()), len(hub.sessions), len(self._admission.connections), waiting,
-            metrics.lag_s * 1000,
+            received=sum(metrics.frames_in), sent=sum(metrics.frames_out), errors=sum(metrics.errors.values()),
+            refused=sum(metrics.refused.values()), messages_in=sum(metrics.frames_in[kind] for kind in MESSAGES),
+            messages_out=sum(metrics.frames_out[kind] for kind in MESSAGES), bytes_in=sum(metrics.bytes_in),
+            bytes_out=sum(metrics.bytes_out), cpu_percent=round(time.process_time() * 100),
+            sessions=len(hub.sessions), connections=len(self._admission.connections), waiting_bytes=waiting,
+            lag_ms=metrics.lag_s * 1000, resident_bytes=resident_bytes(),
         )  # fmt: skip
 
     def _show(self, request: ShowNode, caller: Caller) -> NodeShown:
@@ -92,8 +104,14 @@ class NodeOperations:
         samples = list(self.figures.seconds if request.span == "minutes" else self.figures.minutes)
         columns = zip(*samples, strict=True) if samples else [()] * len(Sample._fields)
         rows: dict[str, Any] = {name: tuple(column) for name, column in zip(Sample._fields, columns, strict=True)}
+        totals = self._paths[-1] if self._paths else {}
+        paths = tuple(
+            PathCount(path=path, messages=count)
+            for path, total in totals.items()
+            if (count := total - self._paths[0][path]) > 0
+        )
         return FiguresShown(
-            step_s=1 if request.span == "minutes" else 60, end_at_ms=int(self._hub.wall() * 1000), **rows
+            step_s=1 if request.span == "minutes" else 60, end_at_ms=int(self._hub.wall() * 1000), paths=paths, **rows
         )
 
     def _refused(self, request: AskRefusals, caller: Caller) -> RefusalsShown:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from base64 import b64decode
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import value_of
 from relay.admin.handlers.router_requests import RouterRequester
+from relay.admin.monitoring.activity import QueueActivity
 from relay.admin.pagination import chosen, named, page
 from relay.admin.schema import queues as table
 from relay.admin.schema.queues import (
@@ -27,12 +29,18 @@ from relay.admin.schema.queues import (
 )
 from relay.core.authorization import is_allowed
 from relay.core.sessions.internal_session import SEQ
+from relay.errors import RelayError
 from relay.wire import kinds
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.queues.queue import Queue
     from relay.core.queues.queues import Queues
+    from relay.interfaces.records import QueueItem
+
+READS_MAX: Final = 16
+"""The number of queues whose oldest message is read at a time. Deliveries wait behind these reads."""
 
 
 class QueueOperations:
@@ -42,6 +50,7 @@ class QueueOperations:
         self._hub = hub
         self._queues = queues
         self._requester = requester
+        self.activity = QueueActivity(queues.registry, hub.clock.seconds())
         dispatcher.register(table.LIST_QUEUES, self._list)
         dispatcher.register(table.PEEK, self._peek)
         dispatcher.register(table.REQUEUE, self._requeue)
@@ -66,15 +75,38 @@ class QueueOperations:
             lambda name: fits(name) and is_allowed(caller.may, "manage", "queue", name), request.after, request.limit,
             None if request.order == "name" else rank, names_of,
         )  # fmt: skip
-        shown = tuple(
-            QueueShown(
-                queue=name, waiting=each.waiting, dead=each.dead, bytes=each.bytes, paused=each.paused,
-                consumers=len(each.consumers or ()),
-            )
-            for name, each in ((name, known.get((realm, name))) for name in found)
-            if each is not None
+        shown: list[QueueShown] = []
+        for start in range(0, len(found), READS_MAX):
+            queues = [known[realm, name] for name in found[start : start + READS_MAX] if (realm, name) in known]
+            reads = {each: self._oldest_ms(each) for each in queues if request.samples and each.waiting}
+            ages = {queue: await read for queue, read in reads.items()}
+            shown += [self._row(each, request.samples, ages.get(each, 0)) for each in queues]
+        return QueuePage(queues=tuple(shown), next=after)
+
+    def _row(self, queue: Queue, count: int, oldest_ms: int) -> QueueShown:
+        samples = self.activity.samples(queue.realm, queue.name, count)
+        in_flight, _, _ = queue.numbers()
+        return QueueShown(
+            queue=queue.name, waiting=queue.waiting, dead=queue.dead, bytes=queue.bytes, paused=queue.paused,
+            consumers=len(queue.consumers or ()), in_flight=in_flight, oldest_ms=oldest_ms,
+            enqueued=tuple(each.enqueued for each in samples), acked=tuple(each.acked for each in samples),
+            depths=tuple(each.waiting for each in samples),
         )  # fmt: skip
-        return QueuePage(queues=shown, next=after)
+
+    def _oldest_ms(self, queue: Queue) -> Deferred[int]:
+        """Read the age of a queue's first message. It is 0 if the read fails, so that the other rows are still listed.
+        """
+        registry = self._queues.registry
+        age: Deferred[int] = Deferred()
+
+        def loaded(items: Sequence[QueueItem] | RelayError) -> None:
+            if isinstance(items, RelayError) or not items:
+                age.callback(0)
+            else:
+                age.callback(max(1, registry.now_ms() - items[0].at_ms))
+
+        registry.store.load(queue.realm, queue.name, 0, 1, False, loaded)
+        return age
 
     async def _peek(self, request: Peek, caller: Caller) -> Peeked:
         op = "dead" if request.dead else "peek"

@@ -1,6 +1,6 @@
 """In-memory time series of a node's activity, for the console's charts.
 
-It keeps one sample per second for ten minutes and one per minute for a day, in less than 1 MB. The console can
+It keeps one sample per second for ten minutes and one per minute for a day, in about 1 MB. The console can
 therefore show recent history as soon as it opens, without an external monitoring system.
 """
 
@@ -16,19 +16,25 @@ MINUTE: Final = 60
 
 
 class Sample(NamedTuple):
-    """One data point. The first four fields count events since the previous sample, and the rest are gauges."""
+    """One data point. The first ``COUNTED`` fields count events since the previous sample, and the rest are gauges."""
 
     received: float
     sent: float
     errors: float
     refused: float
+    messages_in: float
+    messages_out: float
+    bytes_in: float
+    bytes_out: float
+    cpu_percent: float
     sessions: float
     connections: float
     waiting_bytes: float
     lag_ms: float
+    resident_bytes: float
 
 
-COUNTED: Final = 4
+COUNTED: Final = 9
 """The number of leading ``Sample`` fields that are counters."""
 
 

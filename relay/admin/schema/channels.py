@@ -11,6 +11,7 @@ from relay.admin.schema.base import (
     ONE_OF_ALL,
     PAGE_DEFAULT,
     PAGE_MAX,
+    SAMPLES_MAX,
     FromNodes,
     Label,
     Operation,
@@ -28,21 +29,35 @@ Number = Annotated[int, Meta(ge=0, le=WHOLE_MAX)]
 
 
 class ListChannels(Request, frozen=True, kw_only=True):
-    """Request for a page of the channels that have subscribers."""
+    """Request for a page of channels. By default, only those with subscribers are listed."""
 
     pattern: Annotated[str, pattern(1, "only names that match this pattern, such as room.*; empty: all")] = ""
     limit: Annotated[int, field(2, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
     after: Annotated[str, field(3, "continue after the previous page: its `next`")] = ""
     search: Annotated[str, field(4, "only names that contain this; case does not matter")] = ""
-    order: Annotated[Literal["name", "members"], field(5, "sort by name, or by most subscribers")] = "name"
+    order: Annotated[
+        Literal["name", "members", "rate"], field(5, "sort by name, most subscribers or highest `per_minute`")
+    ] = "name"
+    stored: Annotated[
+        bool, field(6, "count stored publications, and also list channels with a history or recent publications")
+    ] = False
+    samples: Annotated[
+        int,
+        field(7, "return this many `rates`; publications are counted for ten minutes from now", ge=0, le=SAMPLES_MAX),
+    ] = 0
     node: Annotated[str, ONE_OF_ALL] = ""
 
 
 class ChannelShown(Reply, frozen=True, kw_only=True):
-    """A channel or pattern that has subscribers."""
+    """A channel, or a pattern that has subscribers."""
 
     channel: Annotated[str, field(1, "name of the channel or pattern")]
     members: Annotated[int, field(2, "subscribed sessions", "sum")]
+    stored: Annotated[int, field(3, "publications in its history, if the request has `stored`", "most")] = 0
+    per_minute: Annotated[int, field(4, "latest publications per minute, while they are counted", "sum")] = 0
+    rates: Annotated[
+        tuple[float, ...], field(5, "publications per second, one value for every 5 seconds, oldest first", "sum")
+    ] = ()
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
@@ -171,9 +186,9 @@ class MembershipChanged(Reply, frozen=True, kw_only=True):
 
 
 LIST_CHANNELS: Final = Operation(
-    name="channel.list", about="List the channels that have subscribers.",
+    name="channel.list", about="List the channels that have subscribers or, on request, a stored history.",
     request=ListChannels, reply=ChannelPage, permission="read", repeatable=True, nodes="all",
-    pages=Pages(rows="channels", ranks={"members": "members"}),
+    pages=Pages(rows="channels", ranks={"members": "members", "rate": "per_minute"}),
 )  # fmt: skip
 SHOW_CHANNEL: Final = Operation(
     name="channel.show", about="Show a channel's subscriber count and its history and presence settings.",

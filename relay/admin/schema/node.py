@@ -77,6 +77,13 @@ class AskFigures(Request, frozen=True, kw_only=True):
     node: Annotated[str, ANOTHER_OR_ALL] = ""
 
 
+class PathCount(Reply, frozen=True, kw_only=True):
+    """The number of messages that took the fast path, or that left it for one reason."""
+
+    path: Annotated[str, field(1, "`fast`, or the reason; see docs/internals/fast-path.md")]
+    messages: Annotated[int, field(2, "calls, replies, pushes and publications from clients", "sum")]
+
+
 class FiguresShown(FromNodes, frozen=True, kw_only=True):
     """Time series of equal length, oldest first. Per-minute values are mean rates and peak gauges."""
 
@@ -90,6 +97,15 @@ class FiguresShown(FromNodes, frozen=True, kw_only=True):
     connections: Annotated[tuple[float, ...], field(8, "connections", "sum")]
     waiting_bytes: Annotated[tuple[float, ...], field(9, "bytes buffered for slow clients", "sum")]
     lag_ms: Annotated[tuple[float, ...], field(10, "event loop lag in ms", "most")]
+    messages_in: Annotated[
+        tuple[float, ...], field(11, "publications, pushes and calls from clients, per second", "sum")
+    ] = ()
+    messages_out: Annotated[tuple[float, ...], field(12, "events, pushes and calls to clients, per second", "sum")] = ()
+    bytes_in: Annotated[tuple[float, ...], field(13, "bytes of message bodies received per second", "sum")] = ()
+    bytes_out: Annotated[tuple[float, ...], field(14, "bytes of frames sent per second", "sum")] = ()
+    cpu_percent: Annotated[tuple[float, ...], field(15, "CPU usage; 100 is one core", "sum")] = ()
+    resident_bytes: Annotated[tuple[float, ...], field(16, "resident memory", "sum")] = ()
+    paths: Annotated[tuple[PathCount, ...], field(17, "the paths that messages took in the last minute", "rows")] = ()
 
 
 class AskRefusals(Request, frozen=True, kw_only=True):
@@ -177,6 +193,7 @@ class ConfigShown(Reply, frozen=True, kw_only=True):
 
     file: Annotated[str, field(1, "the configuration file; empty: none")]
     settings: Annotated[tuple[SettingShown, ...], field(2, "in the order of docs/reference/configuration.md")]
+    issuers: Annotated[tuple[str, ...], field(3, "the entries of auth.jwt that `token.issue` can sign with")] = ()
 
 
 class CheckConfig(Request, frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ from relay.admin.schema.base import (
     ONE_OF_ALL,
     PAGE_DEFAULT,
     PAGE_MAX,
+    SAMPLES_MAX,
     FromNodes,
     Operation,
     Pages,
@@ -37,11 +38,14 @@ class ListQueues(Request, frozen=True, kw_only=True):
     order: Annotated[
         Literal["name", "waiting", "dead"], field(5, "sort by name, most waiting messages or most dead letters")
     ] = "name"
+    samples: Annotated[
+        int, field(6, "return `oldest_ms`, and this many values of each time series", ge=0, le=SAMPLES_MAX)
+    ] = 0
     node: Annotated[str, ONE_OF_ALL] = ""
 
 
 class QueueShown(Reply, frozen=True, kw_only=True):
-    """The state of a queue."""
+    """The state of a queue. Its time series have one value for every 5 seconds, oldest first."""
 
     queue: Annotated[str, field(1, "name of the queue")]
     waiting: Annotated[int, field(2, "waiting messages, including unacknowledged ones", "sum")]
@@ -49,6 +53,11 @@ class QueueShown(Reply, frozen=True, kw_only=True):
     bytes: Annotated[int, field(4, "size of the messages in bytes", "sum")]
     paused: Annotated[bool, field(5, "true: the queue is paused")]
     consumers: Annotated[int, field(6, "number of consumers", "sum")]
+    in_flight: Annotated[int, field(7, "messages that consumers have not acknowledged yet", "sum")] = 0
+    oldest_ms: Annotated[int, field(8, "age of the oldest waiting message in ms; 0: none, or unknown", "most")] = 0
+    enqueued: Annotated[tuple[float, ...], field(9, "messages enqueued per second", "sum")] = ()
+    acked: Annotated[tuple[float, ...], field(10, "messages acknowledged per second", "sum")] = ()
+    depths: Annotated[tuple[int, ...], field(11, "waiting messages", "sum")] = ()
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 

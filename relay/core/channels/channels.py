@@ -76,6 +76,9 @@ class Channels:
         authorize(session, "publish", "channel", message.name)
         rule = self._hub.rule(message.name)
         event, skip = self._event(rule, message, session)
+        if (counter := self._hub.metrics.publications) is not None:
+            counter.end_batch(1)
+            counter.add((session.realm.name, message.name))
         if rule.history is None:
             if rule.retained or message.flags & kinds.RETAINED:
                 self._publish_last(session, rule, event, message, skip)
@@ -130,6 +133,8 @@ class Channels:
         """
         rule = self._hub.rule(message.name)
         event, skip = self._event(rule, message, None)
+        if (counter := self._hub.metrics.publications) is not None and not arrived:
+            counter.add((realm, message.name))
         last = self._last_values.wanted(rule, message)
         if rule.history is not None and not self._histories.kept(realm, rule, event, message):
             if event.get(kinds.AUDIENCE) is None:

@@ -44,6 +44,9 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
     """
     hub, histories = session.hub, router.histories
     plan, backlog, size = histories.plan(name), router.behind.lines.get(session), sum(map(len, frames))
+    counter = hub.metrics.publications
+    if counter is not None:
+        counter.end_batch(len(frames))
     if (
         plan is None or plan.store is None or plan.shared or hub.hooks.before_publish is not None
         or (backlog is not None and (backlog.waiting or backlog.where != HISTORY))
@@ -53,6 +56,8 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
             router.route(session, _publication(frame, seq))
         return
     realm, retention, now_ms = session.realm.name, plan.retention, int(hub.wall() * 1000)
+    if counter is not None:
+        counter.add((realm, name), len(frames))
     expires_ms = plan.ttl_ms and now_ms + plan.ttl_ms
     appends = [HistoryAppend(realm, name, frame, now_ms, retention, expires_ms) for frame in frames]
     appends[0].context = PublishBatch(session, plan, seqs, size)

@@ -169,6 +169,8 @@ class FastPath:
             sources = (realm.channels.get(route.name), *realm.patterns.match(route.name))
             if any(each is not None and each.selective for each in sources):
                 return None
+        if hub.metrics.publications is not None:
+            hub.metrics.publications.begin_batch((realm.name, route.name))
         return receivers(realm, route.name) or _NOBODY
 
     def is_elsewhere(self, session: Session, user: str) -> bool:

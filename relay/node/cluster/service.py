@@ -38,6 +38,7 @@ from relay.core.sessions.replication import ReplicatedSessions
 from relay.errors import NotFound, Unavailable
 from relay.interfaces import IHistory, IQueueStore, IRaftGroup
 from relay.interfaces.problems import Problem
+from relay.interfaces.storage import IHistoryCatalog
 from relay.node.auth import AuthService
 from relay.node.cluster.app_config import PREFIX, AppConfig
 from relay.node.cluster.backup import PREFIX as BACKUP_PREFIX
@@ -212,6 +213,11 @@ class ClusterNodeService(NodeService):
         yield from self._service.clock.problems()
         if self.stores is not None:
             yield from self.stores.problems()
+
+    def history_catalogs(self) -> Iterator[IHistoryCatalog]:
+        """Yield this node's parts of the cluster's histories."""
+        if self.stores is not None:
+            yield from self.stores.catalogs()
 
     def history(self) -> IHistory:
         """Return the cluster-wide durable history store. A single-node cluster has no such store."""

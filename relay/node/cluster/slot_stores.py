@@ -47,7 +47,7 @@ from relay.interfaces import IHistory
 from relay.interfaces.backup_records import KeyRecord
 from relay.interfaces.problems import Problem
 from relay.interfaces.records import LastValue, Publication
-from relay.interfaces.storage import ISessionStore
+from relay.interfaces.storage import IHistoryCatalog, ISessionStore
 from relay.node.cluster.builder import log_bytes
 from relay.node.cluster.data_import import DataImport
 from relay.node.core import CoreService
@@ -188,6 +188,12 @@ class SlotStores:
         self._memory = memory
         memory.lead(self.slots, new)
         return memory.history
+
+    def catalogs(self) -> Iterator[IHistoryCatalog]:
+        """Yield the intact replicas of the durable histories, and the in-memory histories that this node serves."""
+        yield from (IHistoryCatalog(each.view.history) for each in self.slots.numbered.values() if not each.view.damage)
+        if self._memory is not None and self._memory.leader is not None:
+            yield from (IHistoryCatalog(each.store) for each in self._memory.leader.held.values() if each.open)
 
     async def hand_over_memory(self) -> None:
         """Wait until other nodes have taken over this node's Raft leadership and in-memory histories.

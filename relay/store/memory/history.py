@@ -24,6 +24,7 @@ from relay.config.store import Store
 from relay.errors import Full, RelayError
 from relay.interfaces import IEventHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication, Retention
+from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
 from relay.store.idempotency import is_known
 from relay.store.memory.idempotency import IdempotencyCache
@@ -188,7 +189,7 @@ class ChannelLog:
         return before - self.size
 
 
-@implementer(IEventHistory)
+@implementer(IEventHistory, IHistoryCatalog)
 class MemoryHistory:
     """The in-memory implementation of ``IEventHistory``.
 
@@ -215,6 +216,15 @@ class MemoryHistory:
         self._keys = IdempotencyCache(options.keys_max, past)
         self._sweeping: Iterator[ChannelLog] = iter(())
         self._forgotten = [0] * SLOTS
+
+    # --- IHistoryCatalog ------------------------------------------------------------------------------------------
+
+    def names(self, realm: str, after: str, done: Callable[[tuple[Sequence[str], str] | RelayError], None]) -> None:
+        done((list(self._realms.get(realm, ())), ""))  # Filtering or sorting a large table would block the reactor.
+
+    def counts(self, realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
+        found = filter(None, map(self._realms.get(realm, {}).get, names))
+        done({each.name: min(each.kept, each.retention.messages_max or UNLIMITED) for each in found if each.kept})
 
     # --- IHistory -------------------------------------------------------------------------------------------------
 

@@ -65,6 +65,17 @@ _IDLE: Final = (
     "SELECT r.name, n.name, c.last FROM channels c JOIN channel_names n USING (realm, channel)"
     " JOIN realms r ON r.id = c.realm WHERE c.kept = 0 AND c.retained_bytes = 0 AND c.used_ms < ? LIMIT ?"
 )
+_STORED: Final = (
+    "SELECT n.name, iif(c.messages_max, min(c.kept, c.messages_max), c.kept) AS count FROM realms r"
+    " JOIN channel_names n ON n.realm = r.id JOIN channels c ON c.realm = n.realm AND c.channel = n.channel"
+    " WHERE r.name = ? AND c.kept > 0"
+)
+_NAMES: Final = f"SELECT json_group_array(name) FROM ({_STORED} AND n.name > ? ORDER BY n.name LIMIT ?)"
+_COUNTS: Final = (
+    f"SELECT json_group_object(name, count) FROM ({_STORED} AND n.name IN (SELECT value FROM json_each(?)))"
+)
+NAMES_MAX: Final = 1000
+"""The number of channel names in one query, which keeps other reads from waiting for long."""
 _SEEN: Final = "SELECT u.seen_ms FROM realms r JOIN users u ON u.realm = r.id WHERE r.name = ? AND u.user = ?"
 _FORGOTTEN: Final = "SELECT ifnull(sum(value), 0) FROM counters WHERE name IN (?, ?)"
 _OFFSET_MAX: Final = (1 << 63) - 1
@@ -139,6 +150,17 @@ class SqliteReader:
             QueueState(realm, queue, waiting, dead, size, first, last, bool(paused))
             for realm, queue, waiting, dead, size, first, last, paused in rows
         ]
+
+    def channel_names(self, realm: str, after: str) -> tuple[Sequence[str], str]:
+        """Return the next channels that have publications, and the name after which to continue ("" at the end)."""
+        (text,) = self._connection.execute(_NAMES, (realm, after, NAMES_MAX)).fetchone()
+        names = msgspec.json.decode(text, type=list[str])
+        return names, max(names) if len(names) == NAMES_MAX else ""
+
+    def channel_counts(self, realm: str, names: Sequence[str]) -> dict[str, int]:
+        """Return the number of stored publications for those of ``names`` that have any."""
+        (text,) = self._connection.execute(_COUNTS, (realm, msgspec.json.encode(names).decode())).fetchone()
+        return msgspec.json.decode(text, type=dict[str, int])
 
     def idle(self, before_ms: int, limit: int) -> list[tuple[str, str, int]]:
         """Return (realm, name, last offset) for empty channels that have been idle since ``before_ms``."""

@@ -34,6 +34,7 @@ from relay.interfaces.records import (
     QueueSettlement,
     QueueState,
 )
+from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
 from relay.store.sqlite.checkpoint import log_bytes, loses_pages
 from relay.store.sqlite.checksums import ChecksumMismatch
@@ -366,7 +367,7 @@ class SqliteStore:
         self._wal_warned = much
 
 
-@implementer(IHistory)
+@implementer(IHistory, IHistoryCatalog)
 class SqliteHistory:
     """The SQLite implementation of ``IHistory``."""
 
@@ -383,6 +384,12 @@ class SqliteHistory:
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         self._store.submit(CallOp(lambda writer: writer.channels.purge(realm, channel), done))
+
+    def names(self, realm: str, after: str, done: Callable[[tuple[Sequence[str], str] | RelayError], None]) -> None:
+        self._store.ask(ReadOp(lambda reader: reader.channel_names(realm, after), done, _itself))
+
+    def counts(self, realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
+        self._store.ask(ReadOp(lambda reader: reader.channel_counts(realm, names), done, _itself))
 
 
 @implementer(IQueueStore)

@@ -66,6 +66,22 @@ class NodeTests(ApiCase):
         found = self.json("node.figures?span=day", method="GET")
         self.assertEqual((found["received"], found["step_s"]), ([], 60))
 
+    def test_messages_bytes_and_paths_are_reported(self):
+        """Control frames are not messages, and the paths cover only the last minute."""
+        guest = self.core.guest("ann")
+        self.node.figures.take()
+        guest.send(kinds.SUBSCRIBE, "a")
+        for _ in range(2):
+            guest.send(kinds.PUBLISH, "a", b"12345")
+        self.node.figures.take()
+        found = self.json("node.figures", method="GET")
+        rows = ("received", "messages_in", "messages_out", "bytes_in")
+        self.assertEqual([found[each] for each in rows], [[3], [2], [2], [10]])
+        self.assertEqual([each["messages"] for each in found["paths"]], [2])
+        for _ in range(60):
+            self.node.figures.take()
+        self.assertEqual(self.json("node.figures", method="GET")["paths"], [])
+
     def test_refusals_are_grouped_and_bounded(self):
         """Reason and cure; those alike are one row, and there are never more rows than configured."""
         self.core.permit = Permit(publish=("a",))
@@ -106,8 +122,8 @@ class NodeTests(ApiCase):
 
     def test_statistics_history_is_bounded(self):
         """Ten minutes by second and a day by minute are kept, no more; a minute has its average and its highest."""
-        now = [0.0]
-        figures = TimeSeries(lambda: Sample(now[0], 0, 0, 0, now[0] % 100, 0, 0, 0))
+        now, zero = [0.0], Sample._make([0] * len(Sample._fields))
+        figures = TimeSeries(lambda: zero._replace(received=now[0], sessions=now[0] % 100))
         for _ in range((MINUTES + 2) * 60 + 1):
             figures.take()
             now[0] += 2

@@ -25,7 +25,7 @@ class QueueTests(ApiCase):
 
     def setUp(self) -> None:
         super().setUp()
-        QueueOperations(self.dispatcher, self.core.hub, self.core.queues, self.asking)
+        self.activity = QueueOperations(self.dispatcher, self.core.hub, self.core.queues, self.asking).activity
         self.use(ApiConfig(this_machine="admin"))
 
     def done(self, path: str, **fields: Any) -> Any:
@@ -48,6 +48,26 @@ class QueueTests(ApiCase):
         self.assertEqual((texts, found["more"]), ([("letter", "one"), ("letter", "two")], True))
         self.assertEqual(self.done("queue.purge", queue="mail"), {"messages": 3})
         self.assertEqual(self.done("queue.peek", queue="mail"), {"messages": [], "more": False})
+
+    def test_rates_depth_and_age_are_listed(self):
+        """The age is that of the oldest message that has not been acknowledged."""
+        started = self.core.clock.seconds()
+        for _ in range(5):
+            self.done("push", name="letter", queue="mail", text="x")
+            self.core.pass_time(0.7)
+        self.activity.tick(started + 5)
+        (queue,) = self.done("queue.list", samples=9)["queues"]
+        self.assertEqual((queue["in_flight"], queue["depths"]), (0, [5]))
+        self.assertAlmostEqual(queue["oldest_ms"], 5000, delta=350)
+        worker = self.core.worker("mail")
+        delivered = self.core.deliveries(worker)
+        worker.send(kinds.ACK, "mail", offset=delivered[0][0])
+        delivered += self.core.deliveries(worker)
+        self.activity.tick(started + 10)
+        (queue,) = self.done("queue.list", samples=9)["queues"]
+        self.assertEqual((queue["enqueued"], queue["acked"], queue["depths"]), ([1, 0], [0, 0.2], [5, 4]))
+        self.assertEqual(queue["in_flight"], len(delivered) - 1)
+        self.assertAlmostEqual(queue["oldest_ms"], 4300, delta=350)
 
     def test_paused_queue_delivers_nothing(self):
         """A paused queue delivers nothing until it is resumed."""
