@@ -6,31 +6,33 @@
  */
 
 import { ask } from "./api.js";
+import { Chart, last, latestRate, SAMPLES, spark, SPARK, STEP_MS } from "./chart.js";
 import { confirm } from "./confirm.js";
 import { action, Detail, Split } from "./detail.js";
 import { h, named, notify } from "./dom.js";
-import { count, several, since } from "./format.js";
-import { nodeColumn, total } from "./nodes.js";
-import { line, typed, whole } from "./value.js";
+import { count, rate, several } from "./format.js";
+import { heading, line, typed, whole } from "./value.js";
 
 const PAGE = 20;
 const MEMBERS_SHOWN = 100;
+const PATTERN = /(^|\.)\*\*?(\.|$)/;
 
 /** @type {Listed<ChannelShown>} */
 const KIND = {
-  path: "channels", title: "Channels", one: "channel", order: "by name", empty: "No channel has subscribers.",
+  path: "channels", title: "Channels", one: "channel", order: "by name", empty: "No channel has subscribers, a history or recent publications.",
   read: async ({ search, order }, limit, after) => {
-    const page = await ask("channel.list", { search, order: order ? "members" : "name", limit, after });
+    const page = await ask("channel.list", { search, order: order === "members" || order === "rate" ? order : "name", stored: true, samples: SPARK, limit, after });
     return { rows: page.channels, next: page.next, from: page };
   },
-  find: async (term) => (await ask("channel.list", { pattern: term, limit: 1000 }).catch(() => ({ channels: [] }))).channels,
-  other: (term) => `Open “${term}” anyway: it may have history`,
-  size: async () => total(await ask("node.show", { node: "all" }), "channels"),
+  find: async (term) => (await ask("channel.list", { pattern: term, stored: true, samples: SPARK, limit: 1000 }).catch(() => ({ channels: [] }))).channels,
+  other: (term) => `Open “${term}” anyway`,
   id: (each) => each.channel,
   columns: [
     { name: "channel", title: "Channel", order: (each) => each.channel, cell: (each) => named(each.channel) },
-    nodeColumn(),
-    { name: "members", title: "Subscribers", kind: "number", largest: "members", order: (each) => each.members, cell: (each) => count(each.members) },
+    { name: "members", title: "Subscribers", kind: "number", largest: "members", order: (each) => each.members, cell: (each) => h("span", { class: each.members ? "" : "none" }, count(each.members)) },
+    { name: "stored", title: "Stored", kind: "number", order: (each) => each.stored, cell: (each) => (each.stored ? count(each.stored) : named("")) },
+    { name: "rate", title: "Msg/s", kind: "number", largest: "rate", order: (each) => last(each.rates), cell: (each) => latestRate(PATTERN.test(each.channel) ? [] : each.rates) },
+    { name: "trend", title: "Last 2 min", kind: "number wide", order: (each) => each.rates.reduce((sum, one) => sum + (one * STEP_MS) / 1000, 0), cell: (each) => !PATTERN.test(each.channel) && spark(each.rates) },
   ],
   filters: [],
 };
@@ -43,10 +45,11 @@ class ChannelDetail extends Detail {
   /** @param {string} id @param {List<ChannelShown>} list */
   constructor(id, list) {
     super(id, list);
-    this.pattern = /(^|\.)\*\*?(\.|$)/.test(id);
+    this.pattern = PATTERN.test(id);
     /** @type {readonly MessageShown[]} older messages, loaded on demand */
     this.older = [];
     this.more = 0;
+    this.redraw = false;
     this.members = h("div");
     this.history = h("div");
     const encoded = encodeURIComponent(id);
@@ -54,7 +57,8 @@ class ChannelDetail extends Detail {
       h("a", { class: "button", href: `#/trace?channel=${encoded}` }, "Trace"),
       action("Subscribe a user …", () => this.join()),
     );
-    if (!this.pattern) this.body.append(this.#publisher());
+    this.chart = new Chart({ title: "Publications", about: "counted while the console is in use", unit: "/s", write: rate, least: 1, place: "inset", lines: [{ name: "published", now: last }] });
+    if (!this.pattern) this.body.append(this.chart.element, this.#publisher());
   }
 
   #publisher() {
@@ -71,21 +75,24 @@ class ChannelDetail extends Detail {
 
   async load() {
     const seen = await ask("channel.show", { channel: this.id });
-    const [page, members] = await Promise.all([
+    const [listed, page, members] = await Promise.all([
+      this.pattern ? undefined : ask("channel.list", { pattern: this.id, stored: true, samples: SAMPLES }),
       seen.history ? ask("channel.history", { channel: this.id, backwards: true, limit: PAGE }) : undefined,
       seen.presence && seen.members ? ask("channel.presence", { channel: this.id }) : undefined,
     ]);
     if (this.closed) return;
+    this.chart.show([listed?.channels[0]?.rates ?? []], STEP_MS, Date.now(), SAMPLES);
     this.show([
       ["Subscribers", count(seen.members)],
       ["History", this.pattern ? "stored per channel" : page ? (page.last ? `${count(page.last - (page.first || 1) + 1)} stored, up to offset ${count(page.last)}` : "enabled, empty") : "disabled"],
     ]);
-    this.part(this.members, members?.members, () => (members?.members.length ? [
+    this.part(this.members, (members?.members.length ? [
       h("h3", {}, members.count > MEMBERS_SHOWN ? `Presence, ${MEMBERS_SHOWN} of ${count(members.count)}` : "Presence"),
       h("p", { class: "names" }, ...members.members.slice(0, MEMBERS_SHOWN).map((each) =>
-        h("a", { href: `#/sessions/${encodeURIComponent(each.session)}`, title: each.device, "data-row": each.session }, named(each.user ?? "", "no user"), each.role && h("small", {}, ` ${each.role}`)))),
+        h("a", { href: `#/sessions/${encodeURIComponent(each.session)}`, title: each.device, "data-id": each.session }, named(each.user ?? "", "no user"), each.role && h("small", {}, ` ${each.role}`)))),
     ] : []));
-    if (page) this.#draw(page);
+    if (page && (this.redraw || !this.history.querySelector("[open]"))) this.#draw(page); // An expanded message must not scroll away.
+    this.redraw = false;
   }
 
   /** @param {HistoryPage} page */
@@ -93,13 +100,14 @@ class ChannelDetail extends Detail {
     const oldest = page.messages.at(-1)?.offset ?? 0;
     const before = this.older.filter((each) => each.offset < oldest);
     const next = before.length ? this.more : (page.next ?? 0);
-    this.part(this.history, [page.messages, before, next], () => [
+    this.part(this.history, [
       h("h3", {}, "History"),
       page.messages.length ? h("ol", { class: "said" }, ...[...page.messages, ...before].map(message)) : h("p", { class: "about" }, "Nothing has been published yet, or the messages have expired."),
-      next > 0 && h("button", { type: "button", "data-row": "older", click: () => void this.change(async () => {
+      next > 0 && h("button", { type: "button", click: () => void this.change(async () => {
         const more = await ask("channel.history", { channel: this.id, backwards: true, limit: PAGE, before: next });
         this.older = [...before, ...more.messages];
         this.more = more.next ?? 0;
+        this.redraw = true;
       }) }, "Show older"),
       page.messages.length > 0 && h("div", { class: "actions" }, action("Clear history …", () => void this.#purge(), { bad: true })),
     ]);
@@ -111,6 +119,7 @@ class ChannelDetail extends Detail {
     this.older = [];
     await this.change(async () => {
       await ask("channel.purge", { channel: this.id });
+      this.redraw = true;
       notify("History cleared.");
     });
   }
@@ -129,6 +138,6 @@ class ChannelDetail extends Detail {
 }
 
 /** @param {MessageShown} each */
-const message = (each) => h("li", {}, h("details", {},
-  h("summary", { "data-row": String(each.offset) }, h("small", {}, `#${count(each.offset)}`, each.at_ms ? " · " : null, each.at_ms ? since(each.at_ms) : null, each.user ? " · " : null, each.user ? named(each.user) : null), h("span", { class: "line", dir: "auto" }, line(each))),
+const message = (each) => h("li", { "data-id": each.offset }, h("details", {},
+  h("summary", {}, heading(each, each.user), h("span", { class: "line", dir: "auto" }, line(each))),
   whole(each)));

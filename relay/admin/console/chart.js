@@ -1,7 +1,7 @@
 /** A time series chart. The pointer or the arrow keys show the values at any moment. */
 
 import { h, put, svg } from "./dom.js";
-import { timeOfDay } from "./format.js";
+import { rate, timeOfDay } from "./format.js";
 
 const HEIGHT = 132;
 const FOOT = 20;
@@ -21,7 +21,7 @@ const TOP = 8;
  * @property {(value: number) => string} write
  * @property {number} least the top of the scale is never below this
  * @property {string} [unit] shown after the numbers
- * @property {boolean} [wide]
+ * @property {string} [place] a CSS class: wide (two columns) or inset (in a detail panel)
  * @property {boolean} [peaks] when downsampling, draw the maximum instead of the mean
  * @property {number} [base] the base for rounding the grid lines: 10 or 1024
  */
@@ -45,6 +45,22 @@ function rounded(value, base) {
   const power = 10 ** Math.floor(Math.log10(value / unit));
   const factor = [1, 2, 4, 6, 8, 10].find((each) => value <= each * power * unit * 1.0001) ?? 10;
   return factor * power * unit;
+}
+
+/** The number of samples of a channel or queue in a list and in its details, and the milliseconds between them. */
+export const [SPARK, SAMPLES, STEP_MS] = [24, 120, 5000];
+
+/** @param {readonly number[]} values */
+export const last = (values) => values.at(-1) ?? 0;
+
+/** Render the latest rate, or a dash if there is none yet. @param {readonly number[]} values */
+export const latestRate = (values) => h("span", { class: last(values) ? "" : "none" }, values.length ? rate(last(values)) : "–");
+
+/** Render a small chart without axes, for a table cell. @param {...(readonly number[])} rows two at most */
+export function spark(...rows) {
+  const top = Math.max(1, ...rows.flat());
+  return svg("svg", { class: "spark", width: 92, height: 22, "aria-hidden": "true" }, svg("line", { class: "ground", x1: 0, x2: 92, y1: 21, y2: 21 }), ...rows.map((row, number) =>
+    svg("polyline", { class: `stroke line${number}`, points: row.map((value, at) => `${(SPARK - row.length + at) * 4},${(21 - (20 * value) / top).toFixed(1)}`).join(" ") })));
 }
 
 export class Chart {
@@ -75,7 +91,7 @@ export class Chart {
     );
     this.element = h(
       "section",
-      { class: kind.wide ? "card chart wide" : "card chart" },
+      { class: `card chart ${kind.place ?? ""}` },
       h("header", {}, h("h2", { title: kind.about }, kind.title), this.time),
       h(
         "p",
@@ -132,8 +148,8 @@ export class Chart {
     const { kind, rows, width } = this;
     kind.lines.forEach((line, number) => {
       const values = rows[number] ?? [];
-      const value = this.back === null ? (line.now ?? recentMean)(values) : values[values.length - 1 - this.back];
-      const text = rows.length ? kind.write(value) : "–";
+      const value = this.back === null ? (line.now ?? recentMean)(values) : values[values.length - 1 - this.back] ?? 0;
+      const text = values.length ? kind.write(value) : "–";
       if (this.numbers[number].textContent !== text) this.numbers[number].textContent = text;
     });
     this.time.textContent = this.back === null ? "" : timeOfDay(this.end - this.back * this.step, true);
@@ -152,7 +168,7 @@ export class Chart {
       ...this.#times(),
       this.back === null ? null : svg("line", { class: "pointer", x1: this.x(this.back), x2: this.x(this.back), y1: TOP, y2: HEIGHT - FOOT }),
       ...(this.back === null ? [] : rows.map((row, number) =>
-        svg("circle", { class: `line${number}`, r: 3.5, cx: this.x(this.back ?? 0), cy: y(row[row.length - 1 - (this.back ?? 0)]) }))),
+        svg("circle", { class: `line${number}`, r: 3.5, cx: this.x(this.back ?? 0), cy: y(row[row.length - 1 - (this.back ?? 0)] ?? 0) }))),
     );
   }
 

@@ -5,7 +5,7 @@
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
-import { h, named, put, update } from "./dom.js";
+import { h, named, pairs, update } from "./dom.js";
 import { bytes, count, duration, several } from "./format.js";
 import { Polled } from "./polled.js";
 
@@ -18,8 +18,7 @@ export class Cluster extends Polled {
   constructor() {
     super("Cluster", 2000);
     this.body = h("div", { class: "cards stack" });
-    this.health = h("div", { class: "cards stack" });
-    this.element.append(this.body, this.health);
+    this.element.append(this.body);
     void this.read();
   }
 
@@ -27,31 +26,23 @@ export class Cluster extends Polled {
     const [found, { troubles, views }] = await Promise.all([ask("cluster.show", {}), ask("cluster.status", {})]);
     if (this.closed) return;
     const up = found.nodes.filter((each) => each.up).length;
-    put(this.under, found.by === "alone" ? ALONE : `${found.name && `${found.name} · `}${count(up)} of ${several(found.nodes.length, "node")} up${BY[found.by] ?? ""}`);
-    update(this.body, [found, troubles], () => (found.by === "alone" ? [] : [
-      troubles.length > 0 && wrong(troubles), this.#nodes(found), found.groups.length > 0 && this.#groups(found), found.by === "cluster" && state(found)]));
-    // Rendered separately because it changes at every poll, which would take the focus from the buttons above.
-    put(this.health, health(views));
+    update(this.under, found.by === "alone" ? ALONE : `${found.name && `${found.name} · `}${count(up)} of ${several(found.nodes.length, "node")} up${BY[found.by] ?? ""}`);
+    update(this.body, troubles.length > 0 && wrong(troubles), health(found, views), found.by !== "alone" && this.#links(found), found.groups.length > 0 && this.#groups(found), found.by === "cluster" && state(found));
   }
 
   /** @param {ClusterShown} found */
-  #nodes(found) {
+  #links(found) {
     const raft = found.by === "cluster";
-    /** @type {[string, string, (each: NodeSeen) => import("./dom.js").Child][]} the title, CSS classes and cell renderer */
-    const columns = [
+    return table("links", found.nodes, [
+      ["Link to", "", (each) => h("a", { href: `#/overview?node=${each.node}`, "data-row": each.node }, h("span", { class: "who" },
+        h("span", { class: each.up ? "dot" : "dot bad", title: each.up ? "up" : "unreachable" }), each.node, each.here && h("small", {}, "this node")))],
       ["Address", "wide", (each) => named(each.address)],
-      ...(raft ? [/** @type {typeof columns[0]} */ (["Role", "node", part])] : []),
+      raft && ["Role", "node", part],
       ["Round trip", "number wide", trip],
-      ["Sent", "number wide extra", (each) => (each.here ? "–" : count(each.sent))],
+      ["Sent", "number extra", (each) => (each.here ? "–" : count(each.sent))],
       ["Dropped", "number wide", (each) => (each.here ? "–" : h("span", { class: each.dropped ? "bad" : "none", title: `${bytes(each.waiting_bytes)} in the send buffer` }, count(each.dropped)))],
-      ...(raft && found.begun ? [/** @type {typeof columns[0]} */ (["", "number acts", (each) => this.#actions(found, each)])] : []),
-    ];
-    return h("section", { class: "card sheet" }, h("table", {},
-      h("thead", {}, h("tr", {}, h("th", { scope: "col", class: "short" }, h("span", { class: "cell" }, "Node")), ...columns.map(([title, kind]) => h("th", { scope: "col", class: kind }, h("span", { class: "cell" }, title))))),
-      h("tbody", {}, ...found.nodes.map((each) => h("tr", {},
-        h("th", { scope: "row" }, h("a", { href: `#/overview?node=${each.node}`, "data-row": each.node }, h("span", { class: "who" },
-          h("span", { class: each.up ? "dot" : "dot bad", title: each.up ? "up" : "unreachable" }), each.node, each.here && h("small", {}, "this node")))),
-        ...columns.map(([, kind, cell]) => h("td", { class: kind }, cell(each))))))));
+      raft && found.begun && ["Membership", "number", (each) => this.#actions(found, each)],
+    ], (each) => each.node);
   }
 
   /** @param {ClusterShown} found @param {NodeSeen} each */
@@ -59,13 +50,13 @@ export class Cluster extends Polled {
     /** @param {string} label @param {"add" | "promote" | "remove"} change @param {string} title @param {import("./dom.js").Child[]} happens @param {string} done */
     const change = (label, change, title, happens, done) => action(`${label} …`, async () => {
       if (await confirm(title, happens, label) !== null) await this.change(() => ask(`cluster.${change}`, { node: Number(each.node) }), done);
-    }, { needs: "admin", bad: change === "remove" });
+    }, { needs: "admin", cannot: change === "remove" && each.leads && "Transfer the leadership of group 1 first." });
     const node = `node ${each.node}`;
     const still = "Until then it remains a non-voting member.";
     return h("span", { class: "actions" },
       !each.member && each.up && change("Add", "add", `Add ${node} to the cluster?`, ["It joins as a non-voting member and receives a copy of the replicated state. You can promote it once it has caught up.", "Its number must be new: a node that was removed, or that lost its disk, needs another one."], `Node ${each.node} is now a member.`),
       each.member === "learner" && change("Promote", "promote", `Promote ${node} to a voter?`, [votes(found, each, true), `The node must have caught up first. ${still}`, "Afterwards, set voter: true for it in every node's configuration. A node does not start if its configuration lists different voters."], `Node ${each.node} is now a voter.`),
-      each.member && each.member !== "member" && !each.leads && change("Remove", "remove", `Permanently remove ${node} from the cluster?`, [
+      each.member && each.member !== "member" && change("Remove", "remove", `Permanently remove ${node} from the cluster?`, [
         each.member === "voter" && votes(found, each, false), "The node and its clients are cut off from the other nodes. Drain it first, and stop it afterwards.",
         `It cannot rejoin as ${node}: a new node needs a new number.`, "Afterwards, remove it from every node's configuration."], `Node ${each.node} was removed.`));
   }
@@ -74,22 +65,17 @@ export class Cluster extends Polled {
   #groups(found) {
     /** @param {GroupSeen} group */
     const successors = (group) => found.nodes.filter((each) => each.up && each.node !== group.leader && group.voters.includes(each.node));
-    /** @type {[string, string, (each: GroupSeen) => import("./dom.js").Child][]} */
-    const columns = [
-      ["Data", "", (each) => (each.slots ? several(each.slots, "slot") : "keys")],
+    return table("groups", found.groups, [
+      ["Raft group", "", (each) => h("span", { class: "cell" }, each.group)],
+      ["Data", "wide", (each) => (each.slots ? several(each.slots, "slot") : "keys")],
       ["Leader", "", (each) => each.leader || h("span", { class: "bad" }, "none")],
       ["Voters", "wide", (each) => each.voters.join(", ")],
       ["Committed", "number wide", (each) => count(each.committed)],
       ["Applied", "number wide", (each) => count(each.applied)],
-      ["Lag", "wide", (each) => each.behind.map(({ of, entries }) => `${of}: ${count(entries)}`).join(", ") || "–"],
-      ["Transfer leadership", "number acts", (group) => h("span", { class: "actions" },
+      ["Lag", "wide", (each) => each.behind.map(({ of, entries }) => `node ${of}: ${count(entries)}`).join(", ") || "–"],
+      ["Transfer leadership", "number", (group) => h("span", { class: "actions" },
         ...(group.leader ? successors(group) : []).map((each) => action(`To ${each.node} …`, () => this.#handOver(group, each), { needs: "admin" })))],
-    ];
-    return h("section", { class: "card sheet", "data-part": "groups" }, h("table", {},
-      h("thead", {}, h("tr", {}, h("th", { scope: "col" }, h("span", { class: "cell" }, "Raft group")), ...columns.map(([title, kind]) => h("th", { scope: "col", class: kind }, h("span", { class: "cell" }, title))))),
-      h("tbody", {}, ...found.groups.map((each) => h("tr", { "data-group": String(each.group) },
-        h("th", { scope: "row" }, h("span", { class: "cell" }, String(each.group))),
-        ...columns.map(([, kind, cell]) => h("td", { class: kind }, cell(each))))))));
+    ], (each) => String(each.group));
   }
 
   /** @param {GroupSeen} group @param {NodeSeen} node */
@@ -120,26 +106,39 @@ const part = (each) => (each.leads ? h("strong", {}, "leader") : each.member ===
 const trip = (each) => (each.round_trip_us ? `${(each.round_trip_us / 1000).toFixed(1)} ms${each.via.length ? ` via ${each.via.join(", ")}` : ""}` : "–");
 
 /** @param {readonly string[]} troubles */
-const wrong = (troubles) => h("section", { class: "card", "data-part": "troubles" }, h("h2", {}, "Problems"), ...troubles.map((each) => h("p", { class: "bad" }, each)));
+const wrong = (troubles) => h("section", { class: "card", "data-id": "troubles", "data-part": "troubles" }, h("h2", {}, "Problems"), ...troubles.map((each) => h("p", { class: "bad" }, each)));
 
-/** Render each node's readiness, problems and resource usage. @param {readonly View[]} views */
-function health(views) {
-  /** @type {[string, string, (each: View["health"]) => import("./dom.js").Child][]} */
-  const columns = [
-    ["State", "", (each) => h("span", { class: each.state === "ready" ? "" : "bad" }, each.state)],
-    ["Problems", "", (each) => (each.problems.length ? h("span", { class: "bad", title: each.problems.map(({ message }) => message).join("\n") }, each.problems.map(({ kind }) => kind).join(", ")) : "–")],
-    ["Version", "wide", (each) => each.version],
-    ["Uptime", "number wide", (each) => duration(each.uptime_s * 1000)],
-    ["Sessions", "number wide", (each) => count(each.sessions)],
-    ["Memory", "number wide", (each) => bytes(each.resident_bytes)],
-    ["Disk free", "number wide", (each) => (each.disk_total_bytes ? bytes(each.disk_free_bytes) : "–")],
-  ];
-  const rows = views.filter((each) => each.health.state).sort((a, b) => Number(a.node) - Number(b.node));
-  return h("section", { class: "card sheet", "data-part": "health" }, h("table", {},
-    h("thead", {}, h("tr", {}, h("th", { scope: "col", class: "short" }, h("span", { class: "cell" }, "Node")), ...columns.map(([title, kind]) => h("th", { scope: "col", class: kind }, h("span", { class: "cell" }, title))))),
-    h("tbody", {}, ...rows.map((each) => h("tr", {},
-      h("th", { scope: "row" }, h("span", { class: "cell" }, each.node || "–")),
-      ...columns.map(([, kind, cell]) => h("td", { class: kind }, cell(each.health))))))));
+/**
+ * @template Row
+ * @param {string} part
+ * @param {readonly Row[]} rows
+ * @param {([string, string, (each: Row) => import("./dom.js").Child] | false)[]} wanted each column's title, CSS classes and cell renderer
+ * @param {(each: Row) => string} id
+ */
+function table(part, rows, wanted, id) {
+  const columns = wanted.filter((each) => each !== false);
+  return h("section", { class: "card sheet still", "data-id": part, "data-part": part }, h("table", {},
+    h("thead", {}, h("tr", {}, ...columns.map(([title, kind]) => h("th", { scope: "col", class: kind }, h("span", { class: "cell" }, title))))),
+    h("tbody", {}, ...rows.map((each) => h("tr", { "data-id": id(each) }, ...columns.map(([title, kind, cell], number) =>
+      h(number ? "td" : "th", { class: kind, scope: !number && "row", "data-title": title }, cell(each))))))));
+}
+
+/** Render each node's readiness, problems and resource usage. @param {ClusterShown} found @param {readonly View[]} views */
+function health(found, views) {
+  const names = new Set([...found.nodes, ...views].map((each) => each.node).filter((each) => found.by !== "alone" || each === views[0]?.node));
+  const rows = [...names].sort((one, two) => Number(one) - Number(two)).map((node) => ({ node, view: views.find((each) => each.node === node) }));
+  /** @param {(each: View["health"]) => import("./dom.js").Child} cell @returns {(row: typeof rows[0]) => import("./dom.js").Child} */
+  const known = (cell) => ({ view }) => (view?.health.state ? cell(view.health) : "–");
+  return table("health", rows, [
+    ["Node", "", ({ node }) => h("span", { class: "cell" }, node ? `Node ${node}` : "This node")],
+    ["State", "", ({ view }) => h("span", {}, h("span", { class: view && ["ready", ""].includes(view.health.state) ? "dot" : "dot bad" }), " ", view ? view.health.state || "up" : "no answer",
+      ...(view?.health.problems ?? []).map(({ kind, message }) => h("span", { class: "bad", title: message }, ` · ${kind}`)))],
+    ["Version", "", known((each) => each.version)],
+    ["Uptime", "number", known((each) => duration(each.uptime_s * 1000))],
+    ["Sessions", "number", known((each) => count(each.sessions))],
+    ["Memory", "number", known((each) => bytes(each.resident_bytes))],
+    ["Disk free", "number", known((each) => (each.disk_total_bytes ? `${bytes(each.disk_free_bytes)} of ${bytes(each.disk_total_bytes)}` : "–"))],
+  ], (each) => each.node);
 }
 
 /** @param {ClusterShown} found */
@@ -149,5 +148,5 @@ function state(found) {
     ["Bootstrapped", found.begun ? "yes" : "no: waiting for the founding nodes"], ["Raft term", count(found.term)], ["Committed entries", count(found.committed)],
     ["Applied on this node", count(found.applied)], ["Keys", count(found.keys)], ["Size", bytes(found.bytes)],
   ];
-  return h("section", { class: "card" }, h("h2", {}, "Replicated state"), h("dl", { class: "facts" }, ...facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))));
+  return h("section", { class: "card" }, h("h2", {}, "Replicated state"), h("dl", { class: "facts" }, ...pairs(facts)));
 }

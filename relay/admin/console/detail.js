@@ -3,11 +3,12 @@
 /** @import {Page} from "./main.js" */
 
 import { may } from "./api.js";
-import { h, named, put, notify, update } from "./dom.js";
+import { h, named, notify, pairs, update } from "./dom.js";
 import { List } from "./list.js";
 import { Reader } from "./reader.js";
 
-const EACH_MS = 2000;
+/** A panel is refreshed together with its list, and after this time if the list is slow or not live. */
+const EACH_MS = 3000;
 
 /** @typedef {import("./dom.js").Child} Child */
 
@@ -43,18 +44,13 @@ export class Detail extends Reader {
 
   /** Render label and value pairs, skipping those whose value is null. @param {[string, Child][]} facts */
   show(facts) {
-    put(this.facts, ...facts.map(([name, value]) => value !== null && h("div", {}, h("dt", {}, name), h("dd", {}, value))));
+    update(this.facts, ...pairs(facts));
   }
 
-  /**
-   * Render a section below the facts, updating it only when its data changes.
-   * @param {HTMLElement} place
-   * @param {unknown} data
-   * @param {() => Child[]} make
-   */
-  part(place, data, make) {
-    if (!place.isConnected) this.body.append(place);
-    update(place, data, make);
+  /** Render a section below the facts. @param {HTMLElement} place @param {Child[]} children */
+  part(place, children) {
+    if (!place.parentNode) this.body.append(place);
+    update(place, ...children);
   }
 
   /** Apply a change, report any error, and refresh the panel. @param {() => Promise<void>} change */
@@ -64,19 +60,19 @@ export class Detail extends Reader {
     } catch (error) {
       notify(/** @type {Error} */ (error).message, true);
     }
-    if (!this.closed) await this.read();
+    if (!this.closed) await Promise.all([this.read(), this.list.refresh()]);
   }
 }
 
 /**
- * Create a button that is disabled unless the key has the required permission.
+ * Create a button. If the key lacks the permission, or there is a reason why it `cannot` work, it is disabled and says why.
  * @param {string} label
  * @param {(() => void) | null} click null to submit the enclosing form
- * @param {{bad?: boolean, needs?: string}} [more]
+ * @param {{bad?: boolean, needs?: string, cannot?: string | false}} [more]
  */
-export function action(label, click, { bad = false, needs = "operate" } = {}) {
-  const able = may(needs);
-  return h("button", { type: click ? "button" : "submit", class: click ? (bad ? "bad" : "") : "main", disabled: !able, title: able ? null : `Requires a key with the role ${needs}.`, click }, label);
+export function action(label, click, { bad = false, needs = "operate", cannot = false } = {}) {
+  const why = may(needs) ? cannot : `Requires a key with the role ${needs}.`;
+  return h("button", { type: click ? "button" : "submit", class: click ? (bad ? "bad" : "") : "main", disabled: Boolean(why), title: why || null, "data-id": label, click }, label);
 }
 
 /** Return a notice for users with a read-only key, or null for others. */
@@ -96,6 +92,7 @@ export class Split {
   constructor(kind, kindOfDetail, id, state) {
     this.title = kind.title;
     this.list = new List(kind, state);
+    this.list.refreshing = () => void this.detail?.read();
     this.search = this.list.search;
     this.state = state;
     this.kindOfDetail = kindOfDetail;

@@ -29,6 +29,9 @@ export function svg(tag, attributes = {}, ...children) {
   return filled(/** @type {SVGElementTagNameMap[Tag]} */ (document.createElementNS(SVG, tag)), attributes, children);
 }
 
+/** @type {WeakMap<Node, Record<string, unknown>>} each element's event handlers, which `update` copies */
+const handlers = new WeakMap();
+
 /**
  * @template {Element} Made
  * @param {Made} element
@@ -37,41 +40,70 @@ export function svg(tag, attributes = {}, ...children) {
  */
 function filled(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
-    if (typeof value === "function") element.addEventListener(name, value);
+    if (typeof value === "function") handlers.set(element, { ...handlers.get(element), [`on${name}`]: value });
     else if (value === true) element.setAttribute(name, "");
     else if (value !== false && value !== null && value !== undefined) element.setAttribute(name, String(value));
   }
   put(element, ...children);
-  return element;
+  return Object.assign(element, handlers.get(element));
 }
 
+/** @param {Child[]} children */
+const nodes = (children) => children.filter((each) => each !== false && each !== null && each !== undefined).map((each) => (each instanceof Node ? each : new Text(String(each))));
+
+/** Replace the children of an element. @param {Element} element @param {...Child} children */
+export const put = (element, ...children) => element.replaceChildren(...nodes(children));
+
+/** @param {Node} node */
+const keyOf = (node) => `${node.nodeName} ${(node instanceof Element && node.getAttribute("data-id")) || ""}`;
+
 /**
- * Replace the children of an element.
+ * Like `put`, but change the existing children in place, so that they keep the focus, selected text, scroll positions
+ * and expanded details. Children are matched by tag and `data-id`, and then by their order.
  * @param {Element} element
  * @param {...Child} children
  */
-export function put(element, ...children) {
-  const shown = children.filter((each) => each !== false && each !== null && each !== undefined);
-  element.replaceChildren(.../** @type {(Node | string)[]} */ (shown.map((each) => (each instanceof Node ? each : String(each)))));
+export function update(element, ...children) {
+  /** @type {Map<string, ChildNode[]>} */
+  const unused = new Map();
+  for (const each of element.childNodes) unused.get(keyOf(each))?.push(each) ?? unused.set(keyOf(each), [each]);
+  const wanted = nodes(children).map((each) => patched(unused.get(keyOf(each))?.shift(), each));
+  for (const each of [...unused.values()].flat()) each.remove();
+  // A node that is moved loses the focus and the selection, so the others are moved around it.
+  const selection = getSelection();
+  const used = selection?.isCollapsed === false ? selection.anchorNode : document.activeElement;
+  let next = element.firstChild;
+  for (const each of wanted) {
+    if (each === next || each.contains(used)) next = each.nextSibling;
+    else element.insertBefore(each, next);
+  }
 }
 
-/** @type {WeakMap<Element, string>} */
-const drawn = new WeakMap();
-
-/**
- * Re-render an element if `data` has changed, keeping the focus on the element with the same `data-row`.
- * @param {Element} element
- * @param {unknown} data
- * @param {() => Child[]} make
- */
-export function update(element, data, make) {
-  const text = JSON.stringify(data) ?? "";
-  if (drawn.get(element) === text) return;
-  drawn.set(element, text);
-  const focused = element.contains(document.activeElement) ? /** @type {HTMLElement} */ (document.activeElement).dataset.row : undefined;
-  put(element, ...make());
-  if (focused) /** @type {HTMLElement | null} */ (element.querySelector(`[data-row="${CSS.escape(focused)}"]`))?.focus({ preventScroll: true });
+/** Make `old` look and behave like `fresh`, and return the one to show. @param {Node | undefined} old @param {Node} fresh */
+function patched(old, fresh) {
+  if (old instanceof Element && fresh instanceof Element) {
+    for (const name of old.getAttributeNames()) if (name !== "open" && !fresh.hasAttribute(name)) old.removeAttribute(name);
+    for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+    for (const name in handlers.get(old)) Object.assign(old, { [name]: null });
+    handlers.set(old, handlers.get(fresh) ?? {});
+    update(Object.assign(old, handlers.get(fresh)), ...fresh.childNodes);
+  } else if (old && old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
+  return old ?? fresh;
 }
+
+/** Render label and value pairs for a `dl`, skipping those whose value is null. @param {[string, Child][]} facts */
+export const pairs = (facts) => facts.map(([name, value]) => value !== null && h("div", { "data-id": name }, h("dt", {}, name), h("dd", {}, value)));
+
+/** Render text between backticks as code. @param {string} text */
+export const marked = (text) => text.split(/`+/).map((each, number) => (number % 2 ? h("code", {}, each) : each));
+
+/** Create a page's search field. @param {string} label @param {URLSearchParams} state @param {() => void} input */
+export const searchField = (label, state, input) => h("input", {
+  type: "search", class: "search", placeholder: label, "aria-label": label, "aria-keyshortcuts": "/", dir: "auto", autocomplete: "off", spellcheck: "false", value: state.get("q"), input,
+});
+
+/** Create the toolbar that starts with a search field. @param {HTMLElement} search @param {...Child} more */
+export const toolbar = (search, ...more) => h("div", { class: "tools" }, h("div", { class: "seek" }, search, h("kbd", { "aria-hidden": "true" }, "/")), ...more);
 
 /**
  * Render a user-supplied name, isolated so that right-to-left text does not reorder its surroundings.
@@ -79,7 +111,7 @@ export function update(element, data, make) {
  * @param {string} [otherwise] shown if the name is empty
  */
 export function named(text, otherwise = "–") {
-  return text ? h("bdi", { title: text }, text) : h("span", { class: "none" }, otherwise);
+  return text ? h("bdi", {}, text) : h("span", { class: "none" }, otherwise);
 }
 
 /** @type {HTMLElement | undefined} */

@@ -63,8 +63,11 @@ export function duration(ms) {
   const first = parts.findIndex((each) => each > 0);
   if (first < 0) return "0 s";
   const units = ["d", "h", "min", "s"];
-  return [first, first + 1].flatMap((each) => (parts[each] ? [`${parts[each]} ${units[each]}`] : [])).join(" ");
+  return [first, first + 1].flatMap((each) => (parts[each] ? [`${parts[each]}\u00a0${units[each]}`] : [])).join(" ");
 }
+
+/** Render a listener's address, which may be broken only after a colon. @param {string} text */
+export const address = (text) => h("bdi", { class: "address" }, ...text.split(/(?<=:)/).flatMap((each) => [each, h("wbr")]));
 
 /**
  * Format a count with a singular or plural noun.

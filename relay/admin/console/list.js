@@ -2,15 +2,19 @@
  * A table with search, filters, sorting and pagination. Its state is stored in the URL.
  *
  * The node does the searching and filtering, and some of the sorting. For other orders, up to ROWS_MAX rows are fetched and sorted here.
+ * The rows are reloaded every two seconds, or less often if loading them takes long.
  */
 
-import { h, put } from "./dom.js";
-import { count, several, timeOfDay } from "./format.js";
+import { h, searchField, toolbar, update } from "./dom.js";
+import { count, several } from "./format.js";
 import { answered, nodesOf } from "./nodes.js";
 import { Rows, ROWS_MAX } from "./rows.js";
 
 const PAGE = 100;
 const TYPING_MS = 150;
+const REFRESH_MS = 2000;
+/** The pause after a reload is at least this many times its duration, which limits the load on the nodes. */
+const REST = 5;
 
 /** @typedef {import("./dom.js").Child} Child */
 
@@ -30,7 +34,7 @@ const TYPING_MS = 150;
  * @property {(row: Row) => string | number} order the sort key
  * @property {string} [largest] the API's name for descending order by this column
  * @property {boolean} [clustered] shown only if there are several nodes
- * @property {string} [kind] CSS classes: number, time, short (fixed width), wide (hidden on phones), extra (shown if there is space)
+ * @property {string} [kind] CSS classes: number, time, wide (hidden on phones), extra (shown if there is space)
  */
 
 /**
@@ -81,12 +85,14 @@ export class List {
     this.size = 0;
     /** @type {ReturnType<typeof setTimeout> | undefined} */
     this.typing = undefined;
-    this.search = h("input", {
-      type: "search", class: "search", placeholder: `Search ${this.many}`, "aria-label": `Search ${this.many}`, "aria-keyshortcuts": "/", dir: "auto",
-      autocomplete: "off", spellcheck: "false", input: () => this.#typed(),
-    });
-    this.search.value = state.get("q") ?? "";
-    this.state_ = h("p", { class: "under", role: "status" }, "\u00a0");
+    /** @type {ReturnType<typeof setTimeout> | undefined} */
+    this.timer = undefined;
+    this.closed = false;
+    /** Called before each periodic reload. */
+    this.refreshing = () => {};
+    this.live = h("input", { type: "checkbox", id: "live", checked: true, change: () => this.live.checked && this.refresh() });
+    this.search = searchField(`Search ${this.many}`, state, () => this.#typed());
+    this.state_ = h("p", { class: "under" }, "\u00a0");
     this.failed = h("p", { class: "failed", role: "alert", hidden: true });
     this.headings = h("tr");
     this.body = h("tbody", { keydown: (/** @type {KeyboardEvent} */ event) => this.#key(event) });
@@ -96,13 +102,13 @@ export class List {
       "div",
       { class: "list" },
       h("header", { class: "head" }, h("div", {}, h("h1", {}, kind.title), this.state_),
-        h("div", { class: "actions" }, h("button", { type: "button", class: "csv", title: "Download this list as CSV", click: () => void this.download() }, "CSV"), h("button", { type: "button", click: () => this.again() }, "Refresh"))),
-      h("div", { class: "tools" }, h("div", { class: "seek" }, this.search, h("kbd", { "aria-hidden": "true" }, "/")), ...kind.filters.map((each) => this.#filter(each)), ...(kind.tools ?? [])),
+        h("div", { class: "actions" }, h("label", { class: "tick" }, this.live, "Live"), h("button", { type: "button", class: "csv", title: "Download this list as CSV", click: () => void this.download() }, "CSV"))),
+      toolbar(this.search, ...kind.filters.map((each) => this.#filter(each)), ...(kind.tools ?? [])),
       this.failed,
       h("div", { class: "card sheet" }, h("table", {}, h("thead", {}, this.headings), this.body), this.empty),
       this.pages,
     );
-    this.again();
+    void this.refresh();
   }
 
   get many() {
@@ -120,19 +126,27 @@ export class List {
     return `#/${this.kind.path}${id && `/${encodeURIComponent(id)}`}${state && `?${state}`}`;
   }
 
-  /** Reload the list. */
-  again() {
-    this.asked = "";
-    this.sought = "";
-    this.found = [];
-    void this.kind.size?.().then((size) => {
-      this.size = size;
-      this.draw();
-    }, () => {});
-    this.update();
+  /** Reload the list, and schedule the next reload. */
+  async refresh() {
+    const started = performance.now();
+    clearTimeout(this.timer);
+    const [size] = await Promise.all([this.kind.size?.().catch(() => 0), this.update(true)]);
+    this.size = size ?? 0;
+    this.#drawState(this.#shown().length, false);
+    this.#wait(Math.max(REFRESH_MS, REST * (performance.now() - started)));
   }
 
-  /** Start a new query if the search, filters or order have changed. */
+  /** @param {number} ms */
+  #wait(ms) {
+    clearTimeout(this.timer);
+    if (!this.closed) this.timer = setTimeout(() => {
+      if (document.hidden || !this.live.checked || this.rows.reading) return this.#wait(REFRESH_MS);
+      this.refreshing();
+      void this.refresh();
+    }, ms);
+  }
+
+  /** Start a new query if the search, filters or order have changed, and return whether it did. */
   #ask() {
     const { kind, state } = this;
     const [column, down] = this.#order();
@@ -142,7 +156,7 @@ export class List {
       filters: Object.fromEntries(kind.filters.map((each) => [each.name, state.get(each.name) ?? ""])),
     };
     const text = JSON.stringify(asked);
-    if (text === this.asked) return;
+    if (text === this.asked) return false;
     this.asked = text;
     const before = this.rows;
     before.stop();
@@ -152,9 +166,12 @@ export class List {
     this.rows.from = before.from;
     this.rows.old = before.all.length > 0;
     this.rows.changed = () => this.draw();
+    return true;
   }
 
   close() {
+    this.closed = true;
+    clearTimeout(this.timer);
     clearTimeout(this.typing);
     this.rows.stop();
   }
@@ -220,14 +237,19 @@ export class List {
     return column !== undefined && !(down && column.largest);
   }
 
-  /** Render the loaded rows, and fetch any that are missing. */
-  async update() {
-    this.#ask();
+  /** Render the loaded rows, and fetch any that are missing. @param {boolean} [again] whether to replace the loaded ones too */
+  async update(again = false) {
+    const stale = !this.#ask() && again;
     const rows = this.rows;
-    this.draw();
+    // The replacement is loaded out of sight, so that the table never shrinks meanwhile.
+    const fresh = stale ? new Rows(rows.read) : rows;
+    if (!stale) this.draw();
     try {
-      await Promise.all([this.#seek(), rows.until(this.sorted ? ROWS_MAX : (this.page + 1) * PAGE + 1)]);
+      await Promise.all([this.#seek(stale), fresh.until(this.sorted ? ROWS_MAX : (this.page + 1) * PAGE + 1)]);
       if (rows === this.rows) this.failed.hidden = true;
+      if (stale && rows === this.rows && !rows.reading && (fresh.ended || fresh.full || (!this.sorted && fresh.all.length > (this.page + 1) * PAGE))) {
+        Object.assign(rows, { all: fresh.all, next: fresh.next, from: fresh.from, ended: fresh.ended, old: false, wanted: 0 });
+      }
     } catch (error) {
       this.failed.textContent = /** @type {Error} */ (error).message;
       this.failed.hidden = false;
@@ -235,16 +257,16 @@ export class List {
     if (rows === this.rows) this.draw();
   }
 
-  /** Fetch exact matches for the search term, so that they come before partial matches. */
-  async #seek() {
+  /** Fetch exact matches for the search term, so that they come before partial matches. @param {boolean} again */
+  async #seek(again) {
     const term = this.state.get("q") ?? "";
-    if (!this.kind.find || term === this.sought) return;
+    if (!this.kind.find || (term === this.sought && !again)) return;
+    if (term !== this.sought) this.found = [];
     this.sought = term;
-    this.found = [];
     const found = term ? await this.kind.find(term) : [];
     if (term !== this.sought) return;
     this.found = found;
-    this.draw();
+    if (!again) this.draw();
   }
 
   /** Return the rows in display order. */
@@ -272,10 +294,8 @@ export class List {
     const rows = this.#shown();
     const from = Math.min(this.page, Math.max(0, Math.ceil(rows.length / PAGE) - 1)) * PAGE;
     const reading = this.rows.reading !== undefined && !this.rows.ended;
-    const focused = /** @type {HTMLElement | null} */ (document.activeElement)?.dataset.row;
     this.#drawHeadings();
-    put(this.body, ...rows.slice(from, from + PAGE).map((row) => this.#row(row)));
-    if (focused) /** @type {HTMLElement | null} */ (this.body.querySelector(`[data-row="${CSS.escape(focused)}"]`))?.focus({ preventScroll: true });
+    update(this.body, ...rows.slice(from, from + PAGE).map((row) => this.#row(row)));
     this.empty.hidden = rows.length > 0 || !this.rows.ended;
     this.#drawEmpty();
     this.#drawState(rows.length, reading);
@@ -284,8 +304,7 @@ export class List {
 
   #drawHeadings() {
     const [sorted, down] = this.#order();
-    const focused = document.activeElement instanceof HTMLButtonElement ? document.activeElement.name : "";
-    put(this.headings, ...this.columns.map((column) => {
+    update(this.headings, ...this.columns.map((column) => {
       const here = column === sorted;
       // The first click sorts names ascending and numbers descending. The third restores the default order.
       const first = column.kind && /number|time/.test(column.kind) ? "-" : "";
@@ -294,7 +313,6 @@ export class List {
         h("button", { type: "button", name: column.name, click: () => this.set("sort", next) }, column.title,
           h("span", { class: "arrow", "aria-hidden": "true" }, here ? (down ? "↓" : "↑") : "")));
     }));
-    if (focused) this.headings.querySelector(`button[name="${CSS.escape(focused)}"]`)?.closest("button")?.focus({ preventScroll: true });
   }
 
   /** @param {Row} row */
@@ -310,13 +328,13 @@ export class List {
   #drawEmpty() {
     const { kind, state } = this;
     const term = state.get("q") ?? "";
-    put(this.empty, this.filtered ? `No matching ${this.many}.` : kind.empty, term && kind.other
+    update(this.empty, this.filtered ? `No matching ${this.many}.` : kind.empty, term && kind.other
       ? h("a", { href: this.address(term) }, kind.other(term)) : null);
   }
 
   /** @param {number} shown @param {boolean} reading */
   #drawState(shown, reading) {
-    const { all, ended, full, at, old } = this.rows;
+    const { all, ended, full, old } = this.rows;
     const { one, order } = this.kind;
     const size = Math.max(this.size, shown);
     const whole = this.size ? several(size, one, this.many) : `more than ${count(shown)} ${this.many}`;
@@ -328,7 +346,7 @@ export class List {
     else if (this.filtered && this.size) text = ended ? `${count(shown)} of ${whole}` : `more than ${count(shown)} of ${whole}`;
     else text = ended ? several(shown, one, this.many) : whole;
     if (!this.state.has("sort") && shown > 1) text += `, ${order}`;
-    put(this.state_, text, all.length || ended ? ` · updated ${timeOfDay(at, true)}` : "", answered(this.rows.from));
+    update(this.state_, text, answered(this.rows.from));
   }
 
   /** @param {number} from @param {number} length */
@@ -342,10 +360,8 @@ export class List {
         this.element.scrollIntoView();
       } }, label);
     const page = from / PAGE;
-    const focused = [...this.pages.querySelectorAll("button")].findIndex((each) => each === document.activeElement);
-    put(this.pages, button("Previous", page - 1, page > 0), h("span", {}, `${count(from + 1)} – ${count(Math.min(from + PAGE, length))}`),
+    update(this.pages, button("Previous", page - 1, page > 0), h("span", {}, `${count(from + 1)} – ${count(Math.min(from + PAGE, length))}`),
       button("Next", page + 1, more));
-    this.pages.querySelectorAll("button")[focused]?.focus({ preventScroll: true });
   }
 
   /** Move between rows with the arrow keys. @param {KeyboardEvent} event */

@@ -3,7 +3,7 @@
 /** @import {LineShown, RefusalShown} from "./operations.js" */
 
 import { ask } from "./api.js";
-import { h, named, put, update } from "./dom.js";
+import { h, marked, named, searchField, toolbar, update } from "./dom.js";
 import { count, dateAndTime, several, since, timeOfDay } from "./format.js";
 import { answered, chooser } from "./nodes.js";
 import { Polled } from "./polled.js";
@@ -12,19 +12,16 @@ const LINES_MAX = 1000;
 const WHATS = { connection: "Connections", request: "Requests", page: "Cross-origin pages", key: "API keys" };
 const LEVELS = /** @type {const} */ (["debug", "info", "warn", "error"]);
 
-/** Render text between backticks as code. @param {string} text */
-const marked = (text) => text.split("`").map((each, number) => (number % 2 ? h("code", {}, each) : each));
-
 export class Refusals extends Polled {
   /** @param {URLSearchParams} state */
   constructor(state) {
     super("Rejections", 2000);
     this.state = state;
     const again = () => void this.read();
-    this.search = h("input", { type: "search", class: "search", placeholder: "Search rejections", "aria-label": "Search rejections", "aria-keyshortcuts": "/", dir: "auto", value: state.get("q") ?? "", input: again });
+    this.search = searchField("Search rejections", state, again);
     this.what = h("select", { "aria-label": "Type of rejection", change: again }, h("option", { value: "" }, "All types"), ...Object.entries(WHATS).map(([value, label]) => h("option", { value }, label)));
     this.list = h("ul", { class: "refusals" });
-    this.element.append(h("div", { class: "tools" }, h("div", { class: "seek" }, this.search, h("kbd", { "aria-hidden": "true" }, "/")), this.what), this.list);
+    this.element.append(toolbar(this.search, this.what), this.list);
     again();
   }
 
@@ -33,19 +30,30 @@ export class Refusals extends Polled {
     const found = await ask("node.refusals", { what, search: this.search.value.trim() });
     const { refusals } = found;
     if (this.closed) return;
-    put(this.under, refusals.length ? `${several(refusals.length, "distinct rejection")}, newest first` : "No recent rejections.", answered(found));
-    update(this.list, refusals, () => refusals.map(refusal));
+    /** @type {Map<string, RefusalShown[]>} */
+    const causes = new Map();
+    for (const each of refusals) {
+      // Reasons often quote the user or the name, which does not make them different causes.
+      const text = [each.user, each.name].reduce((rest, part) => (part ? rest.replaceAll(`'${part}'`, "").replaceAll(` ${part}`, " ") : rest), each.text);
+      const cause = [each.what, each.kind, each.error, text].join(" ");
+      causes.set(cause, [...(causes.get(cause) ?? []), each]);
+    }
+    update(this.under, causes.size ? `${several(causes.size, "cause")}, newest first` : "No recent rejections.", answered(found));
+    update(this.list, ...[...causes].map(([cause, all]) => refusal(cause, all)));
   }
 }
 
-/** @param {RefusalShown} each */
-function refusal(each) {
-  const who = each.user || each.address;
-  return h("li", { class: "card" },
-    h("header", {}, h("strong", { dir: "auto" }, each.text || each.error.replaceAll("_", " ")), h("small", {}, each.count > 1 && `${count(each.count)} times, most recently `, since(each.at_ms))),
-    h("p", { class: "about" }, [each.kind || each.what, each.error].join(" · "), each.name && " · ", each.name && named(each.name), who && " · ",
-      each.user ? h("a", { href: `#/users/${encodeURIComponent(each.user)}` }, named(each.user)) : each.address, each.listener && ` · listener ${each.listener}`, each.node && ` · node ${each.node}`),
-    each.cure && h("p", { class: "cure" }, ...marked(each.cure)));
+/** @param {string} cause @param {RefusalShown[]} all its rejections, newest first */
+function refusal(cause, all) {
+  const [first] = all;
+  const total = all.reduce((sum, each) => sum + each.count, 0);
+  const sources = all.map((each) => h("p", { class: "about" }, each.user ? h("a", { href: `#/users/${encodeURIComponent(each.user)}` }, named(each.user)) : each.address || "anonymous",
+    each.name && " · ", each.name && named(each.name), each.listener && ` · listener ${each.listener}`, each.node && ` · node ${each.node}`, all.length > 1 && ` · ${several(each.count, "time")}`));
+  return h("li", { class: "card", "data-id": cause },
+    h("header", {}, h("strong", { dir: "auto" }, first.text || first.error.replaceAll("_", " ")), h("small", {}, total > 1 && `${count(total)} times, most recently `, since(first.at_ms))),
+    h("p", { class: "about" }, `${first.kind || first.what} · ${first.error}`),
+    all.length > 1 ? h("details", {}, h("summary", {}, `${count(all.length)} sources`), ...sources) : sources[0],
+    first.cure && h("p", { class: "cure" }, ...marked(first.cure)));
 }
 
 export class Log extends Polled {
@@ -61,11 +69,11 @@ export class Log extends Polled {
       this.lines = [];
       void this.read();
     };
-    this.search = h("input", { type: "search", class: "search", placeholder: "Search the log", "aria-label": "Search the log", "aria-keyshortcuts": "/", dir: "auto", value: state.get("q") ?? "", input: reload });
+    this.search = searchField("Search the log", state, reload);
     this.level = h("select", { "aria-label": "Level", change: reload }, ...LEVELS.map((each) => h("option", { value: each, selected: each === "info" }, `${each} and above`)));
     this.tools.append(chooser(state, reload));
     this.list = h("ol", { class: "lines card", tabindex: 0, "aria-label": "Log lines, oldest first" });
-    this.element.append(h("div", { class: "tools" }, h("div", { class: "seek" }, this.search, h("kbd", { "aria-hidden": "true" }, "/")), this.level), this.list);
+    this.element.append(toolbar(this.search, this.level), this.list);
     void this.read();
   }
 
@@ -75,9 +83,9 @@ export class Log extends Polled {
     if (this.closed || asked !== this.next) return;
     this.next = found.next;
     this.lines = [...this.lines, ...found.lines].slice(-LINES_MAX);
-    put(this.under, this.lines.length ? `The last ${several(this.lines.length, "line")} from the node's in-memory log` : "No matching lines.");
+    update(this.under, this.lines.length ? `The last ${several(this.lines.length, "line")} from the node's in-memory log` : "No matching lines.");
     const atEnd = this.list.scrollTop + this.list.clientHeight > this.list.scrollHeight - 40;
-    update(this.list, [this.lines.length, this.lines.at(-1)?.number], () => this.lines.map((each) => h("li", { class: each.level },
+    if (found.lines.length || !asked) update(this.list, ...this.lines.map((each) => h("li", { class: each.level, "data-id": each.number },
       h("time", { title: dateAndTime(each.at_ms) }, timeOfDay(each.at_ms, true)), h("span", { class: "level" }, each.level), h("span", { class: "text", dir: "auto" }, h("small", {}, each.logger), " ", each.text))));
     if (atEnd || asked === 0) this.list.scrollTop = this.list.scrollHeight;
   }

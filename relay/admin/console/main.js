@@ -11,7 +11,7 @@ import { authEvents, Problem, restoreLogin, signIn, signOut, who } from "./api.j
 import { Banner } from "./banner.js";
 import { channels } from "./channels.js";
 import { Cluster } from "./cluster.js";
-import { h, put } from "./dom.js";
+import { h, pairs, put, svg } from "./dom.js";
 import { Log, Refusals } from "./log.js";
 import { Maintenance } from "./maintenance.js";
 import { Overview } from "./overview.js";
@@ -40,18 +40,25 @@ import { webhooks } from "./webhooks.js";
 
 /** @type {[string, Record<string, [string, Make]>][]} navigation groups, each mapping URL names to a title and a page factory */
 const GROUPS = [
-  ["Browse", {
+  ["Monitor", {
     overview: ["Overview", (_, state) => new Overview(state)], sessions: ["Sessions", sessions], users: ["Users", users], channels: ["Channels", channels],
     procedures: ["Procedures", procedures], queues: ["Queues", queues], webhooks: ["Webhooks", webhooks], cluster: ["Cluster", () => new Cluster()],
   }],
-  ["Developer tools", {
+  ["Develop", {
     trace: ["Trace", (_, state) => new Trace(state)], try: ["Try", (_, state) => new Try(state)], tokens: ["Tokens", () => new Tokens()], api: ["API", (_, state) => new Reference(state)],
   }],
-  ["Operations", {
+  ["Operate", {
     refusals: ["Rejections", (_, state) => new Refusals(state)], log: ["Log", (_, state) => new Log(state)], maintenance: ["Maintenance", (_, state) => new Maintenance(state)], settings: ["Configuration", (_, state) => new Settings(state)],
   }],
 ];
 const PAGES = Object.assign({}, ...GROUPS.map(([, pages]) => pages));
+/** SVG paths in a square of 16 units. @type {Record<string, string>} */
+const ICONS = {
+  overview: "M1 9h3l2-6 4 10 2-5h3", sessions: "M2 3h12v8H2zM5 14h6", users: "M8 8a3 3 0 1 0-.1 0M2 15c1-6 11-6 12 0", channels: "M7 2 5 14m6-12L9 14M3 6h11M2 10h11",
+  procedures: "M2 5h12l-3-3m3 9H2l3 3", queues: "M2 4v8m4-8v8m3-4h6l-3-3m3 3-3 3", webhooks: "M7 3H2v11h11V9M7 9l7-7h-4m4 0v4", cluster: "M6 1h4v4H6zM1 11h4v4H1zm10 0h4v4h-4zM3 11l5-6 5 6",
+  trace: "M2 3h6M5 8h6m-2 5h5", try: "M4 2v12l9-6z", tokens: "M5 8a3 3 0 1 0 .1 0M7 9l7-7m-2 2 2 2", api: "M5 4 1 8l4 4m6-8 4 4-4 4",
+  refusals: "M8 2a6 6 0 1 0 .1 0M4 4l8 8", log: "M3 1h10v14H3zm3 4h4M6 8h4m-4 3h2", maintenance: "M2 14l6-6a4 4 0 0 1 3-6v3h3A4 4 0 0 1 8 8", settings: "M2 5h12M2 11h12M6 3v4m4 2v4",
+};
 const THEMES = ["auto", "light", "dark"];
 const THEME = "relay-console-theme";
 
@@ -125,8 +132,10 @@ function enter() {
       h("a", { class: "brand", href: "#/overview" }, h("img", { src: "./icon.svg", alt: "", width: 26, height: 26 }), "relay"),
       h("button", { type: "button", class: "menu", "aria-expanded": "false", "aria-controls": "places", click: () => places() }),
       h("nav", { class: "places", id: "places", "aria-label": "Console" }, ...GROUPS.map(([title, pages]) =>
-        h("div", { role: "group", "aria-label": title }, ...Object.entries(pages).map(([name, [each]]) => h("a", { href: `#/${name}`, click: () => places(false) }, each))))),
+        h("div", { role: "group", "aria-label": title }, h("small", { "aria-hidden": "true" }, title), ...Object.entries(pages).map(([name, [each]]) => h("a", { href: `#/${name}`, click: () => places(false) },
+          svg("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, svg("path", { d: ICONS[name] })), each))))),
       h("div", { class: "me" }, h("span", { class: "who", title: who() }, h("small", {}, "Signed in as "), h("bdi", {}, who())), themes(),
+        h("button", { type: "button", id: "help", click: help }, "Help"),
         h("button", { type: "button", id: "sign-out", click: () => {
           signOut();
           ask();
@@ -135,6 +144,14 @@ function enter() {
     h("main", { class: "page", id: "main", tabindex: -1 }),
   );
   go();
+}
+
+function help() {
+  const dialog = h("dialog", { "aria-label": "Help", close: () => dialog.remove() }, h("form", { method: "dialog" }, h("h2", {}, "Help"), h("dl", { class: "facts" }, ...pairs([
+    ["/", "Search"], ["↑ ↓", "Move through a list"], ["← →", "Read a chart"], ["Esc", "Close the details"], ["Manual", h("code", {}, "docs/deployment/console.md")],
+  ])), h("div", { class: "answers" }, h("button", {}, "Close"))));
+  document.body.append(dialog);
+  dialog.showModal();
 }
 
 /** Create the button that cycles through the system, light and dark themes. */

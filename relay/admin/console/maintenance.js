@@ -5,8 +5,8 @@
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
-import { h, named, put, update } from "./dom.js";
-import { count, dateAndTime, several, timeOfDay } from "./format.js";
+import { h, put, update } from "./dom.js";
+import { address, count, dateAndTime, several, timeOfDay } from "./format.js";
 import { chooser } from "./nodes.js";
 import { Polled } from "./polled.js";
 
@@ -42,7 +42,7 @@ export class Maintenance extends Polled {
     this.settings = h("textarea", { id: "listener-settings", rows: 4, spellcheck: "false", class: "code", dir: "ltr", required: true }, "address: tcp:9000:interface=127.0.0.1\nprotocols: [relay, websocket]");
     this.loggers = h("tbody");
     this.names = h("datalist", { id: "logger-names" });
-    this.logger = h("input", { id: "logger", list: "logger-names", placeholder: "Such as relay.core; empty for the default level", autocomplete: "off", spellcheck: "false", dir: "ltr" });
+    this.logger = h("input", { id: "logger", list: "logger-names", placeholder: "relay.core, or empty for the default", autocomplete: "off", spellcheck: "false", dir: "ltr" });
     this.level = h("select", { "aria-label": "Level" }, ...LEVELS.map((each) => h("option", {}, each)));
     this.for = select("logger-for", FOR, "Duration");
     this.element.append(h("div", { class: "cards low" },
@@ -67,15 +67,15 @@ export class Maintenance extends Polled {
     this.drain.hidden = drain.state !== "open";
     this.cancel.hidden = drain.state === "open";
     this.connected = node.connections;
-    update(this.clients, [drain, node.connections], () => progress(drain, node.connections));
-    update(this.listeners, listeners, () => listeners.map((each) => this.#listener(each)));
+    update(this.clients, ...progress(drain, node.connections));
+    update(this.listeners, ...listeners.map((each) => this.#listener(each)));
     this.#levels(loggers);
   }
 
   /** @param {LoggersShown} found */
   #levels({ loggers, names }) {
-    update(this.loggers, loggers, () => loggers.map((each) => this.#logger(each)));
-    update(this.names, names, () => names.map((each) => h("option", { value: each })));
+    update(this.loggers, ...loggers.map((each) => this.#logger(each)));
+    update(this.names, ...names.map((each) => h("option", { value: each })));
   }
 
   async #drain() {
@@ -89,7 +89,7 @@ export class Maintenance extends Polled {
   /** @param {ListenerState} each */
   #listener(each) {
     const runs = each.state === "listening";
-    return h("tr", {}, h("td", {}, h("span", { class: STATES[each.state], title: each.state }), named(each.listener), each.listener !== each.address && h("small", {}, h("bdi", {}, each.address), each.port && !each.address.includes(String(each.port)) ? ` (port ${each.port})` : ""),
+    return h("tr", { "data-id": each.listener }, h("td", {}, h("span", { class: STATES[each.state], title: each.state }), address(each.listener), each.listener !== each.address && h("small", {}, address(each.address), each.port && !each.address.includes(String(each.port)) ? ` (port ${each.port})` : ""),
       each.error && h("small", { class: "bad" }, each.error), h("small", {}, [!runs && each.state, each.started_by === "operator" && "started manually"].filter(Boolean).join(" · "))),
     h("td", {}, each.protocols.join(", ")), h("td", { class: "number" }, count(each.connections)),
     h("td", { class: "number" }, runs ? action("Stop …", () => void this.#stop(each), { needs: "admin" })
@@ -121,7 +121,7 @@ export class Maintenance extends Polled {
   /** @param {LoggerShown} each */
   #logger(each) {
     const changed = each.level !== each.configured || each.until_at_ms > 0;
-    return h("tr", {}, h("td", {}, each.logger ? h("code", {}, each.logger) : "(default)"), h("td", {}, each.level, changed && each.configured && h("small", {}, `configured: ${each.configured}`)),
+    return h("tr", { "data-id": each.logger }, h("td", {}, each.logger ? h("code", {}, each.logger) : "(default)"), h("td", {}, each.level, changed && each.configured && h("small", {}, `configured: ${each.configured}`)),
       h("td", {}, each.until_at_ms ? h("time", { title: dateAndTime(each.until_at_ms) }, timeOfDay(each.until_at_ms)) : ""),
       h("td", { class: "number" }, changed && action("Reset", () => void this.change(() => ask("logger.reset", { node: this.node, logger: each.logger }), "Configured level restored."), { needs: "admin" })));
   }

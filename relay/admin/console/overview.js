@@ -1,29 +1,39 @@
 /** The Overview page: charts of the last ten minutes or the last day, for one node or all of them. */
 
 /**
- * @import {FiguresShown, NodeShown} from "./operations.js"
+ * @import {FiguresShown, NodeShown, View} from "./operations.js"
  */
 
-import { ask } from "./api.js";
-import { Chart } from "./chart.js";
-import { h, named, put } from "./dom.js";
-import { bytes, count, dateAndTime, duration, milliseconds, rate } from "./format.js";
+import { ask, Problem } from "./api.js";
+import { Chart, last } from "./chart.js";
+import { h, named, pairs, update } from "./dom.js";
+import { address, bytes, count, dateAndTime, duration, milliseconds, rate } from "./format.js";
 import { answered, chooser, nodesOf, where } from "./nodes.js";
 import { Polled } from "./polled.js";
 
 const EACH_MS = 2000;
 
-/** @typedef {"received" | "sent" | "sessions" | "connections" | "lag_ms" | "waiting_bytes" | "refused" | "errors"} Row */
+/** @typedef {Exclude<keyof FiguresShown, "step_s" | "end_at_ms" | "paths" | "answered" | "missing">} Row */
 
-/** @param {readonly number[]} values */
-const last = (values) => values.at(-1) ?? 0;
+/** Why messages leave the fast path. @type {Record<string, string>} */
+const PATHS = {
+  protocol: "another protocol or transport", hook: "a hook, trace, filter or shared subscription", cluster: "other nodes or workers", rate: "a rate limit",
+  options: "message options", rule: "a channel rule or handler", state: "a missing or slow receiver", uncompiled: "no C extension",
+};
+
+/** @param {number} value */
+const percent = (value) => `${count(value)}%`;
 
 /** @type {[Row[], import("./chart.js").Kind][]} */
 const CHARTS = [
-  [["received", "sent"], {
-    title: "Traffic", about: "frames per second, over all clients", unit: "/s", write: rate, least: 10, wide: true,
-    lines: [{ name: "frames in" }, { name: "frames out" }],
+  [["messages_in", "messages_out"], {
+    title: "Messages", about: "publications, pushes and calls per second", unit: "/s", write: rate, least: 10, place: "wide", lines: [{ name: "from clients" }, { name: "to clients" }],
   }],
+  [["bytes_in", "bytes_out"], {
+    title: "Data", about: "bytes per second", unit: "/s", write: bytes, least: 1024, base: 1024, place: "wide", lines: [{ name: "bodies received" }, { name: "frames sent" }],
+  }],
+  [["cpu_percent"], { title: "CPU", about: "user and system time", write: percent, least: 10, lines: [{ name: "of one core" }] }],
+  [["resident_bytes"], { title: "Memory", about: "resident memory", write: bytes, least: 1024, base: 1024, lines: [{ name: "resident", now: last }] }],
   [["sessions"], { title: "Sessions", about: "connected sessions, and disconnected ones that can be resumed", write: count, least: 10, lines: [{ name: "connected or resumable", now: last }] }],
   [["lag_ms"], { title: "Event loop lag", about: "how long work waits before the node runs it", write: milliseconds, least: 10, peaks: true, lines: [{ name: "lag" }] }],
   [["waiting_bytes"], {
@@ -43,6 +53,7 @@ export class Overview extends Polled {
     this.charts = CHARTS.map(([, kind]) => new Chart(kind));
     this.place = h("h2");
     this.facts = h("dl", { class: "facts" });
+    this.usage = h("dl", { class: "card usage" });
     this.listeners = h("tbody");
     /** @type {"minutes" | "day"} */
     this.span = "minutes";
@@ -52,7 +63,7 @@ export class Overview extends Polled {
     }, "All nodes"), this.#spans());
     this.element.classList.add("overview");
     this.element.append(
-      h("div", { class: "cards" }, ...this.charts.map((each) => each.element)),
+      this.usage, h("div", { class: "cards charts" }, ...this.charts.map((each) => each.element)),
       h(
         "div",
         { class: "cards low" },
@@ -83,8 +94,12 @@ export class Overview extends Polled {
   async load() {
     const span = this.span;
     const node = this.state.get("node") ?? "all";
-    const [figures, shown] = await Promise.all([ask("node.figures", { span, node }), ask("node.show", { node })]);
-    if (!this.closed && span === this.span && node === (this.state.get("node") ?? "all")) this.#draw(figures, shown);
+    const [figures, shown, { views }] = await Promise.all([ask("node.figures", { span, node }), ask("node.show", { node }), ask("cluster.status", {}).catch((error) => {
+      // A key that is limited to a realm may not read the status.
+      if (error instanceof Problem && error.status === 403) return { views: [] };
+      throw error;
+    })]);
+    if (!this.closed && span === this.span && node === (this.state.get("node") ?? "all")) this.#draw(figures, shown, views.filter((each) => node === "all" || each.node === node));
   }
 
   /** @param {string} text */
@@ -95,27 +110,43 @@ export class Overview extends Polled {
   /**
    * @param {FiguresShown} figures
    * @param {NodeShown} node
+   * @param {readonly View[]} views
    */
-  #draw(figures, node) {
+  #draw(figures, node, views) {
     const slots = figures.step_s === 1 ? 600 : 1440;
     this.charts.forEach((chart, number) =>
       chart.show(CHARTS[number][0].map((row) => figures[row]), figures.step_s * 1000, figures.end_at_ms, slots));
     const all = nodesOf(node);
-    put(this.place, all > 1 ? `On ${node.answered} nodes` : "On this node");
-    put(
+    update(this.place, all > 1 ? `On ${node.answered} nodes` : "On this node");
+    update(
       this.under, ...(all > 1 ? [`${all} nodes`] : ["node ", named(node.node)]), ` · relay ${node.version} · `,
       h("span", { title: `since ${dateAndTime(node.started_at_ms)}` }, `up ${duration(figures.end_at_ms - node.started_at_ms)}`),
       node.draining && h("strong", { class: "warn" }, " · shutting down"), answered(node),
     );
-    /** @type {[string, string][]} */
-    const facts = [
+    const [disk] = views.map((each) => each.health).filter((each) => each.disk_total_bytes).sort((one, two) => one.disk_free_bytes - two.disk_free_bytes);
+    update(this.facts, ...pairs([
       ["Users", count(node.users)], ["Connections", count(node.connections)], ["Disconnected", count(node.detached)],
-      ["Channels", count(node.channels)], ["Procedures", count(node.procedures)], ["Queues", count(node.queues)],
-      ["Memory", bytes(node.resident_bytes)],
-    ];
-    put(this.facts, ...facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))));
-    put(this.listeners, ...node.listeners.map((each) =>
-      h("tr", {}, h("td", {}, named(each.name), h("small", {}, h("bdi", {}, each.address), all > 1 && ` node ${where(each)}`)), h("td", {}, each.protocols.join(", ")),
+      ["Subscribed channels", count(node.channels)], ["Procedures", count(node.procedures)], ["Queues", count(node.queues)],
+    ]));
+    update(this.usage, ...pairs([
+      [views.length > 1 ? "Disk of the fullest node" : "Disk", disk ? `${bytes(disk.disk_free_bytes)} free of ${bytes(disk.disk_total_bytes)}` : null], ["Fast path, last minute", share(figures.paths)],
+    ]));
+    /** Every worker reports the node's listeners. @type {Map<string, NodeShown["listeners"][0]>} */
+    const listeners = new Map();
+    for (const each of node.listeners) {
+      const key = `${each.node} ${each.name}`;
+      listeners.set(key, { ...each, connections: each.connections + (listeners.get(key)?.connections ?? 0) });
+    }
+    update(this.listeners, ...[...listeners.values()].map((each) =>
+      h("tr", {}, h("td", {}, address(each.name), h("small", {}, each.name !== each.address && address(each.address), all > 1 && ` node\u00a0${where(each)}`)), h("td", {}, each.protocols.join(", ")),
         h("td", { class: "number" }, count(each.connections)))));
   }
+}
+
+/** Describe the share of messages on the fast path, and the main reason for the rest. @param {FiguresShown["paths"]} paths */
+function share(paths) {
+  const total = paths.reduce((sum, each) => sum + each.messages, 0);
+  const [main] = paths.filter((each) => each.path !== "fast").sort((one, two) => two.messages - one.messages);
+  const fast = paths.find((each) => each.path === "fast")?.messages ?? 0;
+  return total ? h("span", {}, `${percent(Math.floor((100 * fast) / total))} of messages`, main && h("small", {}, ` · main reason for the rest: ${PATHS[main.path] ?? main.path}`)) : "no messages";
 }

@@ -30,7 +30,7 @@ const KIND = {
   id: (each) => each.procedure,
   columns: [
     { name: "procedure", title: "Procedure", order: (each) => each.procedure, cell: (each) => named(each.procedure) },
-    { name: "policy", title: "Policy", kind: "wide short", order: (each) => each.policy, cell: (each) => POLICIES[each.policy] ?? each.policy },
+    { name: "policy", title: "Policy", kind: "wide", order: (each) => each.policy, cell: (each) => POLICIES[each.policy] ?? each.policy },
     nodeColumn(),
     { name: "providers", title: "Providers", kind: "number", largest: "providers", order: (each) => each.provided, cell: (each) => count(each.provided) },
     { name: "pending", title: "Pending", kind: "number", largest: "pending", order: (each) => each.pending, cell: (each) => h("span", { class: each.pending ? "" : "none" }, count(each.pending)) },
@@ -56,10 +56,10 @@ class ProcedureDetail extends Detail {
     const seen = await ask("procedure.show", { procedure: this.id });
     if (this.closed) return;
     this.show([["Policy", seen.policy ? POLICIES[seen.policy] ?? seen.policy : "no provider"], ["Providers", count(seen.providers.length)], ["Pending calls", count(seen.calls.length)]]);
-    this.part(this.providers, seen.providers, () => (seen.providers.length ? [h("h3", {}, "Providers"), h("ul", { class: "others" }, ...seen.providers.map((each) =>
-      h("li", {}, h("a", { href: `#/sessions/${encodeURIComponent(each.session)}`, "data-row": each.session }, state(each), named(each.user || each.session), each.device && h("small", {}, " ", h("bdi", {}, each.device)), each.node && h("small", {}, ` node ${each.node}`)),
+    this.part(this.providers, (seen.providers.length ? [h("h3", {}, "Providers"), h("ul", { class: "others" }, ...seen.providers.map((each) =>
+      h("li", { "data-id": each.session }, h("a", { href: `#/sessions/${encodeURIComponent(each.session)}` }, state(each), named(each.user || each.session), each.device && h("small", {}, " ", h("bdi", {}, each.device)), each.node && h("small", {}, ` node ${each.node}`)),
         h("small", {}, each.pending ? `${count(each.pending)} pending · ` : "", since(each.since_at_ms)))))] : []));
-    this.part(this.calls, seen.calls, () => (seen.calls.length ? [h("h3", {}, "Waiting callers"), h("ul", { class: "others" }, ...seen.calls.map((each) =>
+    this.part(this.calls, (seen.calls.length ? [h("h3", {}, "Waiting callers"), h("ul", { class: "others" }, ...seen.calls.map((each) =>
       h("li", {}, each.caller ? h("a", { href: `#/sessions/${encodeURIComponent(each.caller)}` }, named(each.user || each.caller)) : "the node, the API, or another node")))] : []));
   }
 }

@@ -6,34 +6,43 @@
  */
 
 import { ask } from "./api.js";
+import { Chart, last, latestRate, SAMPLES, spark, SPARK, STEP_MS } from "./chart.js";
 import { confirm } from "./confirm.js";
 import { action, Detail, readOnlyNotice, Split } from "./detail.js";
-import { h, named, notify } from "./dom.js";
-import { bytes, count, dateAndTime, several, since } from "./format.js";
+import { h, named, notify, update } from "./dom.js";
+import { bytes, count, dateAndTime, duration, rate, several } from "./format.js";
 import { nodeColumn } from "./nodes.js";
-import { line, whole } from "./value.js";
+import { heading, line, whole } from "./value.js";
 
 const PAGE = 20;
 /** The prefix of a user's inbox queue, followed by the user's name. */
 const INBOX = "$inbox.";
 
+/** @param {QueueShown} [queue] */
+const oldest = (queue) => (queue?.oldest_ms ? (queue.oldest_ms < 1000 ? "< 1 s" : duration(queue.oldest_ms)) : named(""));
+
 /** @type {Listed<QueueShown>} */
 const KIND = {
   path: "queues", title: "Queues", one: "queue", order: "by name", empty: "No queue has messages or consumers.",
   read: async ({ search, order }, limit, after) => {
-    const page = await ask("queue.list", { search, order: order === "waiting" || order === "dead" ? order : "name", limit, after });
+    const page = await ask("queue.list", { search, order: order === "waiting" || order === "dead" ? order : "name", samples: SPARK, limit, after });
     return { rows: page.queues, next: page.next, from: page };
   },
-  find: async (term) => (await ask("queue.list", { pattern: term, limit: 1000 }).catch(() => ({ queues: [] }))).queues,
+  find: async (term) => (await ask("queue.list", { pattern: term, samples: SPARK, limit: 1000 }).catch(() => ({ queues: [] }))).queues,
   size: async () => (await ask("node.show", { node: "all" })).queues,
   id: (each) => each.queue,
   columns: [
     { name: "queue", title: "Queue", order: (each) => each.queue, cell: (each) => h("span", { class: "who" }, named(each.queue), each.paused && h("small", { class: "warn" }, "paused")) },
-    nodeColumn(),
+    { ...nodeColumn(), kind: "extra node" },
     { name: "consumers", title: "Consumers", kind: "number wide", order: (each) => each.consumers, cell: (each) => h("span", { class: each.consumers ? "" : "warn" }, count(each.consumers)) },
-    { name: "bytes", title: "Size", kind: "number wide", order: (each) => each.bytes, cell: (each) => bytes(each.bytes) },
     { name: "waiting", title: "Waiting", kind: "number", largest: "waiting", order: (each) => each.waiting, cell: (each) => count(each.waiting) },
-    { name: "dead", title: "Dead letters", kind: "number", largest: "dead", order: (each) => each.dead, cell: (each) => h("span", { class: each.dead ? "bad" : "none" }, count(each.dead)) },
+    { name: "depth", title: "Depth, 2 min", kind: "number wide", order: (each) => Math.max(0, ...each.depths), cell: (each) => spark(each.depths) },
+    { name: "flight", title: "In flight", kind: "number extra", order: (each) => each.in_flight, cell: (each) => count(each.in_flight) },
+    { name: "oldest", title: "Oldest", kind: "number", order: (each) => each.oldest_ms, cell: oldest },
+    { name: "in", title: "In/s", kind: "number wide", order: (each) => last(each.enqueued), cell: (each) => latestRate(each.enqueued) },
+    { name: "out", title: "Acked/s", kind: "number wide", order: (each) => last(each.acked), cell: (each) => latestRate(each.acked) },
+    { name: "bytes", title: "Size", kind: "number extra", order: (each) => each.bytes, cell: (each) => bytes(each.bytes) },
+    { name: "dead", title: "Dead", kind: "number", largest: "dead", order: (each) => each.dead, cell: (each) => h("span", { class: each.dead ? "bad" : "none" }, count(each.dead)) },
   ],
   filters: [],
 };
@@ -51,29 +60,33 @@ class QueueDetail extends Detail {
     this.limit = { dead: PAGE, waiting: PAGE };
     this.dead = h("div");
     this.waiting = h("div");
-    this.pause = action("Pause", () => this.stop());
-    const encoded = encodeURIComponent(id);
-    const to = id.startsWith(INBOX) ? `user=${encodeURIComponent(id.slice(INBOX.length))}` : `queue=${encoded}`;
-    this.actions.append(
-      this.pause, h("a", { class: "button", href: `#/try?what=push&${to}` }, "Enqueue a message"), h("a", { class: "button", href: `#/trace?queue=${encoded}` }, "Trace"),
-      action("Purge …", () => this.purge(), { bad: true }),
-    );
+    this.depth = new Chart({ title: "Depth", about: "waiting messages, including those in flight", write: count, least: 10, place: "inset", lines: [{ name: "waiting", now: last }] });
+    this.rates = new Chart({ title: "Rates", about: "messages per second", unit: "/s", write: rate, least: 1, place: "inset", lines: [{ name: "enqueued", now: last }, { name: "acknowledged", now: last }] });
+    this.body.append(this.depth.element, this.rates.element);
     const note = readOnlyNotice();
     if (note) this.actions.after(note);
   }
 
   async load() {
-    const [queue] = (await ask("queue.list", { pattern: this.id, limit: 1 })).queues;
+    const [queue] = (await ask("queue.list", { pattern: this.id, samples: SAMPLES, limit: 1 })).queues;
     const [dead, waiting] = await Promise.all([
       queue?.dead ? ask("queue.peek", { queue: this.id, dead: true, limit: this.limit.dead }) : { messages: [], more: false },
       queue?.waiting ? ask("queue.peek", { queue: this.id, limit: this.limit.waiting }) : { messages: [], more: false },
     ]);
     if (this.closed) return;
     this.queue = queue;
-    this.pause.textContent = queue?.paused ? "Resume" : "Pause";
+    const encoded = encodeURIComponent(this.id);
+    const to = this.id.startsWith(INBOX) ? `user=${encodeURIComponent(this.id.slice(INBOX.length))}` : `queue=${encoded}`;
+    const pause = action(queue?.paused ? "Resume" : "Pause", () => this.stop());
+    pause.dataset.id = "pause";
+    update(this.actions, pause, h("a", { class: "button", href: `#/try?what=push&${to}` }, "Enqueue a message"), h("a", { class: "button", href: `#/trace?queue=${encoded}` }, "Trace"),
+      action("Purge …", () => this.purge(), { bad: true, cannot: !queue?.waiting && "No messages are waiting." }));
+    this.depth.show([queue?.depths ?? []], STEP_MS, Date.now(), SAMPLES);
+    this.rates.show([queue?.enqueued ?? [], queue?.acked ?? []], STEP_MS, Date.now(), SAMPLES);
     this.show([
       ["State", queue ? (queue.paused ? h("span", { class: "warn" }, "paused: nothing is delivered") : "active") : "empty, with no consumers"],
-      ["Consumers", count(queue?.consumers ?? 0)], ["Waiting", count(queue?.waiting ?? 0)], ["Dead letters", count(queue?.dead ?? 0)], ["Size", bytes(queue?.bytes ?? 0)],
+      ["Consumers", count(queue?.consumers ?? 0)], ["Waiting", count(queue?.waiting ?? 0)], ["In flight", count(queue?.in_flight ?? 0)],
+      ["Oldest message", oldest(queue)], ["Dead letters", count(queue?.dead ?? 0)], ["Size", bytes(queue?.bytes ?? 0)],
     ]);
     this.#draw("dead", dead, `Dead letters (${count(queue?.dead ?? 0)})`);
     this.#draw("waiting", waiting, `Waiting (${count(queue?.waiting ?? 0)})`);
@@ -83,11 +96,11 @@ class QueueDetail extends Detail {
   #draw(which, found, title) {
     const { messages, more } = found;
     const dead = which === "dead";
-    this.part(this[which], [messages, more, title], () => (messages.length ? [
+    this.part(this[which], (messages.length ? [
       h("h3", {}, title),
       dead && h("p", { class: "actions" }, action("Requeue all", () => this.requeue([])), action("Delete all …", () => this.remove([]), { bad: true })),
       h("ol", { class: "said" }, ...messages.map((each) => this.#message(each, dead))),
-      more && h("button", { type: "button", "data-row": `more ${which}`, click: () => {
+      more && h("button", { type: "button", click: () => {
         this.limit[which] = Math.min(1000, this.limit[which] * 3);
         void this.read();
       } }, "Show more"),
@@ -96,8 +109,8 @@ class QueueDetail extends Detail {
 
   /** @param {QueuedShown} each @param {boolean} dead */
   #message(each, dead) {
-    return h("li", {}, h("details", {},
-      h("summary", { "data-row": `${dead} ${each.offset}` }, h("small", {}, `#${count(each.offset)}`, each.at_ms ? " · " : null, each.at_ms ? since(each.at_ms) : null, each.name ? " · " : null, each.name ? named(each.name) : null),
+    return h("li", { "data-id": each.offset }, h("details", {},
+      h("summary", {}, heading(each, each.name),
         each.reason && h("span", { class: "reason" }, each.reason), h("span", { class: "line", dir: "auto" }, line(each))),
       whole(each),
       h("p", { class: "about" }, [

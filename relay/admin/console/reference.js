@@ -1,6 +1,6 @@
 /** The API page: every operation in the OpenAPI document, with its fields and a curl command. */
 
-import { h, named, put } from "./dom.js";
+import { h, marked, named, put, searchField, toolbar } from "./dom.js";
 import { several } from "./format.js";
 import { Polled } from "./polled.js";
 
@@ -17,10 +17,10 @@ export class Reference extends Polled {
     this.state = state;
     /** @type {Document | undefined} */
     this.document = undefined;
-    this.search = h("input", { type: "search", class: "search", placeholder: "Search operations", "aria-label": "Search operations", "aria-keyshortcuts": "/", value: state.get("q") ?? "", input: () => this.draw() });
+    this.search = searchField("Search operations", state, () => this.draw());
     this.list = h("div", { class: "cards stack" });
     this.tools.append(h("a", { class: "button", href: FILE, download: "relay-openapi.json" }, "OpenAPI document"));
-    this.element.append(h("div", { class: "tools" }, h("div", { class: "seek" }, this.search, h("kbd", { "aria-hidden": "true" }, "/"))), this.list);
+    this.element.append(toolbar(this.search), this.list);
     void this.read();
   }
 
@@ -53,11 +53,11 @@ function operation(document, path, post, reads, open) {
   const { properties = {}, required = [] } = document.components.schemas[schema.$ref?.split("/").at(-1) ?? ""] ?? {};
   const body = example ?? Object.fromEntries(required.map((each) => [each, "…"]));
   const line = `curl -H 'Authorization: Bearer KEY' -H 'Content-Type: application/json' \\\n  -d '${JSON.stringify(body)}' ${location.origin}/api/v1${path}`;
-  return h("details", { open }, h("summary", {}, h("code", {}, path.slice(1)), " ", h("span", { class: "about" }, post.summary.replaceAll("`", ""))),
-    h("p", { class: "about" }, post.description.replaceAll("`", ""), reads && " Also accepts GET, with the fields in the query string."),
+  return h("details", { open }, h("summary", {}, h("code", {}, path.slice(1)), " ", h("span", { class: "about" }, ...marked(post.summary))),
+    h("p", { class: "about" }, ...marked(post.description), reads && " Also accepts GET, with the fields in the query string."),
     h("dl", { class: "settings" }, ...Object.entries(properties).map(([name, each]) => h("div", {},
       h("dt", {}, h("code", {}, name), required.includes(name) && h("small", {}, "required")),
-      h("dd", {}, each.description?.replaceAll("`", ""), h("small", {}, kind(each)))))),
+      h("dd", {}, ...marked(each.description ?? ""), h("small", {}, kind(each)))))),
     h("pre", { class: "value code" }, named(line)));
 }
 

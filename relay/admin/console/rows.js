@@ -1,10 +1,10 @@
 /**
  * Loads the rows of a long list from the node, one page at a time and only as needed.
  *
- * The first request fetches 100 rows. Later ones fetch 1000 at a time, up to ROWS_MAX.
+ * The first request fetches a page of 100 rows, and one more to see whether a page follows. Later ones fetch 1000 at a time, up to ROWS_MAX.
  */
 
-const FIRST = 100;
+const FIRST = 101;
 const MORE = 1000;
 export const ROWS_MAX = 20_000;
 
@@ -29,7 +29,6 @@ export class Rows {
     /** @type {import("./nodes.js").Answered} */
     this.from = {};
     this.ended = false;
-    this.at = Date.now();
     /** Whether the rows are left over from the previous query. */
     this.old = false;
     this.wanted = 0;

@@ -5,10 +5,10 @@
  * @import {List, Listed} from "./list.js"
  */
 
-import { ask, may, Problem } from "./api.js";
+import { ask, Problem } from "./api.js";
 import { confirm } from "./confirm.js";
-import { Detail, readOnlyNotice, Split } from "./detail.js";
-import { h, named, notify } from "./dom.js";
+import { action, Detail, readOnlyNotice, Split } from "./detail.js";
+import { h, named, notify, update } from "./dom.js";
 import { bytes, count, dateAndTime, duration, rate, several, since } from "./format.js";
 import { nodeColumn } from "./nodes.js";
 
@@ -34,7 +34,7 @@ const user = (session) => named(session.user, "no user");
  * @param {(id: string) => string} address
  */
 export const links = (sessions, address) => h("ul", { class: "others" }, ...sessions.map((each) =>
-  h("li", {}, h("a", { href: address(each.session), "data-row": each.session }, state(each), named(each.device, each.session)),
+  h("li", { "data-id": each.session }, h("a", { href: address(each.session) }, state(each), named(each.device, each.session)),
     h("small", {}, over(each), " ", since(each.started_at_ms)))));
 
 /** Find sessions by an exact user name, session ID, address or network. @param {string} term */
@@ -66,8 +66,8 @@ const KIND = {
       cell: (each) => h("span", { class: "who" }, state(each), user(each), h("small", { class: "narrow" }, h("bdi", {}, each.address || each.listener), ` ${over(each)}`)),
     },
     { name: "device", title: "Device", kind: "wide", order: (each) => each.device, cell: (each) => named(each.device) },
-    { name: "address", title: "Address", kind: "wide short", order: (each) => each.address, cell: (each) => named(each.address) },
-    { name: "over", title: "Transport", kind: "wide short", order: over, cell: (each) => over(each) || h("span", { class: "none" }, "disconnected") },
+    { name: "address", title: "Address", kind: "wide", order: (each) => each.address, cell: (each) => named(each.address) },
+    { name: "over", title: "Transport", kind: "wide", order: over, cell: (each) => over(each) || h("span", { class: "none" }, "disconnected") },
     nodeColumn(),
     { name: "since", title: "Started", kind: "time", order: (each) => each.started_at_ms, cell: (each) => since(each.started_at_ms) },
     { name: "channels", title: "Channels", kind: "number wide extra", order: (each) => each.subscriptions, cell: (each) => count(each.subscriptions) },
@@ -97,14 +97,18 @@ class SessionDetail extends Detail {
     this.others = [];
     /** @type {{received: number, sent: number, at: number} | undefined} */
     this.before = undefined;
-    this.end = h("button", { type: "button", class: "bad", click: () => this.disconnect(), disabled: true }, "Disconnect …");
-    this.renew = h("button", { type: "button", click: () => this.refresh(), disabled: true }, "Request a new token …");
-    const say = h("a", { class: "button", href: `#/try?what=push&session=${encodeURIComponent(id)}` }, "Send a message");
-    this.actions.append(this.end, this.renew, say, h("a", { class: "button", href: `#/trace?session=${encodeURIComponent(id)}` }, "Trace"));
+    this.#actions("Loading …");
     const note = readOnlyNotice();
     if (note) this.actions.after(note);
     this.names = h("div");
     this.rest = h("div");
+  }
+
+  /** @param {string | false} cannot why the session cannot be changed */
+  #actions(cannot) {
+    const id = encodeURIComponent(this.id);
+    update(this.actions, action("Disconnect …", () => this.disconnect(), { bad: true, cannot }), action("Request a new token …", () => this.refresh(), { cannot }),
+      h("a", { class: "button", href: `#/try?what=push&session=${id}` }, "Send a message"), h("a", { class: "button", href: `#/trace?session=${id}` }, "Trace"));
   }
 
   async load() {
@@ -122,7 +126,7 @@ class SessionDetail extends Detail {
   /** Report that the session has ended, leaving its last known details visible. */
   #gone() {
     if (!this.session) this.title.textContent = this.id;
-    this.end.disabled = this.renew.disabled = true;
+    this.#actions("This session has ended.");
     this.list.drop((each) => each.session === this.id);
     throw new Problem("This session has ended.", 404);
   }
@@ -139,7 +143,7 @@ class SessionDetail extends Detail {
     };
     if (this.title.textContent !== (session.user || "no user")) this.title.replaceChildren(session.user
       ? h("a", { href: `#/users/${encodeURIComponent(session.user)}` }, named(session.user)) : user(session));
-    this.end.disabled = this.renew.disabled = !may("operate");
+    this.#actions(false);
     this.show([
       ["State", h("span", {}, state(session), session.connected ? "connected" : "disconnected, can be resumed")],
       ["Started", h("span", {}, `${dateAndTime(session.started_at_ms)}`, h("small", {}, duration(Date.now() - session.started_at_ms)))],
@@ -163,12 +167,12 @@ class SessionDetail extends Detail {
     this.before = { received: seen.received, sent: seen.sent, at: now };
     /** @param {string} title @param {readonly string[]} names @param {string} path @param {number} all */
     const list = (title, names, path, all) => (names.length ? [h("h3", {}, `${title} (${count(all)})`), h("p", { class: "names" },
-      ...names.map((each) => h("a", { href: `#/${path}/${encodeURIComponent(each)}`, "data-row": `${path} ${each}` }, named(each))))] : []);
-    this.part(this.names, [seen.channels, seen.procedures], () => [
+      ...names.map((each) => h("a", { href: `#/${path}/${encodeURIComponent(each)}`, "data-id": `${path} ${each}` }, named(each))))] : []);
+    this.part(this.names, [
       ...list("Channels", seen.channels, "channels", session.subscriptions),
       ...list("Procedures", seen.procedures, "procedures", session.registrations),
     ]);
-    this.part(this.rest, this.others, () => (this.others.length ? [h("h3", {}, "Other sessions of this user"), links(this.others, (id) => this.list.address(id))] : []));
+    this.part(this.rest, (this.others.length ? [h("h3", {}, "Other sessions of this user"), links(this.others, (id) => this.list.address(id))] : []));
   }
 
   async disconnect() {

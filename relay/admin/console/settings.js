@@ -5,7 +5,7 @@
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
-import { h, put, notify } from "./dom.js";
+import { h, marked, notify, put, searchField, toolbar, update } from "./dom.js";
 import { several } from "./format.js";
 import { chooser } from "./nodes.js";
 import { Polled } from "./polled.js";
@@ -18,17 +18,18 @@ export class Settings extends Polled {
     /** @type {readonly SettingShown[]} */
     this.all = [];
     this.file = "";
-    this.search = h("input", { type: "search", class: "search", placeholder: "Search settings", "aria-label": "Search settings", "aria-keyshortcuts": "/", value: state.get("q") ?? "", input: () => this.draw() });
+    this.search = searchField("Search settings", state, () => this.draw());
     this.only = h("input", { type: "checkbox", id: "changed", checked: true, change: () => this.draw() });
     this.notes = h("div", { role: "status" });
     this.body = h("div", { class: "cards stack" });
-    this.tools.append(chooser(state, () => void this.read()), action("Check the file", () => this.check(), { needs: "read" }), action("Reload …", () => this.reload(), { needs: "admin" }));
+    this.buttons = h("span", { class: "actions" });
+    this.tools.append(chooser(state, () => void this.read()), this.buttons);
     this.text = h("textarea", { id: "config-text", rows: 12, spellcheck: "false", class: "code", dir: "ltr", required: true, placeholder: "limits:\n  frame_bytes_max: 65536" });
     this.other = h("details", { class: "card note" }, h("summary", {}, "Check another configuration"), h("form", { class: "form", submit: (/** @type {Event} */ event) => {
       event.preventDefault();
       void this.check(this.text.value);
     } }, h("label", { for: "config-text" }, "Configuration ", h("small", {}, "YAML, JSON or TOML; it is not applied or saved")), this.text, h("div", { class: "actions" }, action("Check", null, { needs: "admin" }))));
-    this.element.append(this.notes, this.other, h("div", { class: "tools" }, h("div", { class: "seek" }, this.search, h("kbd", { "aria-hidden": "true" }, "/")), h("label", { class: "tick", for: "changed" }, this.only, "Show only changed settings")), this.body);
+    this.element.append(this.notes, this.other, toolbar(this.search, h("label", { class: "tick", for: "changed" }, this.only, "Show only changed settings")), this.body);
     void this.read();
   }
 
@@ -42,6 +43,8 @@ export class Settings extends Polled {
     if (this.closed) return;
     this.all = found.settings;
     this.file = found.file;
+    const cannot = !found.file && "This node was started without a configuration file.";
+    update(this.buttons, action("Check the file", () => this.check(), { needs: "read", cannot }), action("Reload …", () => this.reload(), { needs: "admin", cannot }));
     this.draw();
   }
 
@@ -52,7 +55,7 @@ export class Settings extends Polled {
     history.replaceState(null, "", `#/settings${this.state.size ? `?${this.state}` : ""}`);
     const rows = this.all.filter((each) => (part || !this.only.checked || !each.default) && `${each.path} ${each.value} ${each.about}`.toLowerCase().includes(part));
     const changed = this.all.filter((each) => !each.default).length;
-    put(this.under, this.file ? h("span", {}, "Loaded from ", h("code", {}, this.file)) : "This node was started without a configuration file", ` · ${changed} of ${several(this.all.length, "setting")} changed from the default`);
+    put(this.under, this.file ? h("span", {}, "Loaded from ", h("code", {}, this.file)) : "This node has no configuration file to check or reload", ` · ${changed} of ${several(this.all.length, "setting")} changed from the default`);
     /** @type {Map<string, SettingShown[]>} */
     const sections = new Map();
     for (const each of rows) {
@@ -60,7 +63,7 @@ export class Settings extends Polled {
       sections.set(section, [...(sections.get(section) ?? []), each]);
     }
     put(this.body, ...[...sections].map(([name, settings]) => h("section", { class: "card" }, h("h2", {}, name || "General"), h("dl", { class: "settings" }, ...settings.map((each) => h("div", {},
-      h("dt", {}, h("code", {}, name ? each.path.slice(name.length + 1) : each.path), each.about && h("small", {}, each.about.replaceAll("`", ""))),
+      h("dt", {}, h("code", {}, name ? each.path.slice(name.length + 1) : each.path), each.about && h("small", {}, ...marked(each.about))),
       h("dd", { class: each.default ? "none" : "" }, h("code", { dir: "auto" }, each.value))))))), !rows.length && h("p", { class: "empty" }, part ? "No matching settings." : "All settings have their default values."));
   }
 

@@ -42,7 +42,7 @@ export class Trace {
     const names = /** @type {What[]} */ (Object.keys(WHAT));
     const chosen = names.find((each) => state.get(each)) ?? "channel";
     this.what = h("select", { "aria-label": "What to trace", name: "what" }, ...names.map((each) => h("option", { value: each, selected: each === chosen }, WHAT[each])));
-    this.name = h("input", { name: "name", value: state.get(chosen) ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", "aria-label": "Name or pattern", placeholder: "Name or pattern; empty for all" });
+    this.name = h("input", { name: "name", value: state.get(chosen) ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", "aria-label": "Name or pattern", placeholder: "Name or pattern (optional)" });
     this.search = h("input", { type: "search", class: "search", placeholder: "Filter the results", "aria-label": "Filter the results", dir: "auto", input: () => this.draw() });
     this.button = h("button", { class: "main" }, "Start");
     this.status = h("p", { class: "under", role: "status" }, "Choose what to trace. Tracing has no overhead while it is off.");
@@ -54,7 +54,7 @@ export class Trace {
         if (this.under) this.stop();
         else void this.start();
       } }, this.what, this.name, this.button, h("div", { class: "seek" }, this.search)),
-      this.failed, this.list);
+      this.failed, h("div", { class: "way-titles", "aria-hidden": "true" }, ...["Time", "Kind", "Name", "From", "Result", "Took"].map((each) => h("span", {}, each))), this.list);
     if (names.some((each) => state.get(each))) void this.start();
   }
 
@@ -142,7 +142,7 @@ export class Trace {
       this.draw();
     } },
       h("summary", {},
-        h("time", { title: dateAndTime(row.at_ms) }, timeOfDay(row.at_ms, true)), h("span", { class: `kind ${row.outcome}` }, row.kind), h("span", { class: "what" }, named(row.name), to && h("small", {}, " to ", named(to))),
+        h("time", { title: dateAndTime(row.at_ms) }, timeOfDay(row.at_ms, true)), h("span", { class: `kind ${row.outcome}` }, kind(row)), h("span", { class: "what" }, named(row.name), to && to !== row.name && h("small", {}, " to ", named(to))),
         h("small", { class: "from" }, row.user ? named(row.user) : row.session ? "no user" : "API or node"),
         h("span", { class: row.outcome === "refused" ? "end bad" : "end" }, end(row)), h("span", { class: "number" }, micros(row.took_us))),
       inside));
@@ -150,9 +150,14 @@ export class Trace {
   }
 }
 
+/** Name a message's kind. A queue both receives and delivers pushes. @param {TraceShown} row */
+const kind = (row) => (row.queue && row.kind === "push" ? (row.steps.some((each) => each.step === "sent") ? "deliver" : "enqueue") : row.kind);
+
 /** Summarize a trace by its last significant step. @param {TraceShown} row */
 function end(row) {
   const last = [...row.steps].reverse().find((each) => !["accepted", "answered", "hook"].includes(each.step) && (each.step !== "delivered" || each.count)) ?? row.steps.at(-1);
+  const offset = row.steps.find((each) => each.step === "answered")?.count;
+  if (offset && (row.queue || last?.step === "answered")) return `${row.queue ? "queued" : "stored"} at offset ${count(offset)}`;
   return `${last ? STEPS[last.step](last) : ""}${row.outcome === "waiting" ? " · no reply yet" : ""}`;
 }
 

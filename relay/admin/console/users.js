@@ -67,17 +67,17 @@ class UserDetail extends Detail {
       ["Sessions", count(seen.sessions)],
       ["Inbox", seen.inbox || seen.inbox_dead ? `${several(seen.inbox, "message")}${seen.inbox_dead ? `, ${several(seen.inbox_dead, "dead letter")}` : ""}` : "empty"],
     ]);
-    this.part(this.sessions, page.sessions, () => (page.sessions.length
+    this.part(this.sessions, (page.sessions.length
       ? [h("h3", {}, "Sessions"), links(page.sessions, (each) => `#/sessions/${encodeURIComponent(each)}`)] : []));
     this.#members(seen);
   }
 
   /** @param {UserSeen} seen */
   #members(seen) {
-    this.part(this.memberships, seen.memberships, () => (seen.memberships.length ? [
+    this.part(this.memberships, (seen.memberships.length ? [
       h("h3", {}, "Server-side subscriptions"),
-      h("ul", { class: "others" }, ...seen.memberships.map((each) => h("li", {},
-        h("a", { href: `#/channels/${encodeURIComponent(each.channel)}`, "data-row": each.channel }, named(each.channel)),
+      h("ul", { class: "others" }, ...seen.memberships.map((each) => h("li", { "data-id": each.channel },
+        h("a", { href: `#/channels/${encodeURIComponent(each.channel)}` }, named(each.channel)),
         action("Remove", () => this.change(async () => {
           await ask("channel.unsubscribe", { channel: each.channel, user: this.id });
           notify(`${this.id} was unsubscribed from ${each.channel}.`);

@@ -1,11 +1,14 @@
 /** Displays message bodies, and parses the ones that users type. */
 
-import { h } from "./dom.js";
-import { bytes } from "./format.js";
+import { h, named } from "./dom.js";
+import { bytes, count, since } from "./format.js";
 
 const CHARS_MAX = 2000;
 
 /** @typedef {{body?: unknown, text?: string, data?: string, codec?: string}} Content as the node sends it; `data` is base64 */
+
+/** Render the heading of a stored message. @param {{offset: number, at_ms?: number}} message @param {string} [name] */
+export const heading = ({ offset, at_ms }, name) => h("small", {}, `Offset ${count(offset)}`, ...(at_ms ? [" · ", since(at_ms)] : []), ...(name ? [" · ", named(name)] : []));
 
 /**
  * Format a body as a single line.

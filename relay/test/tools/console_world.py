@@ -48,7 +48,7 @@ PAGES: Final = (
 )  # fmt: skip
 LISTS: Final = ("sessions", "users", "channels", "procedures", "queues", "trace")
 NAMES: Final = ("ann", "bob", "chen", "dora", "emil", "שרה לוי", "محمد", "łukasz", "zoë", "olga")
-WIDTHS: Final = (1440, 768, 390)
+WIDTHS: Final = (1366, 768, 390)
 HEIGHT: Final = 900
 
 

@@ -31,7 +31,8 @@ from relay.test.tools.console_world import BOSS, CONFIG, Talker, operate, sign_i
 TIMEOUT_S = 1.0
 CHANNELS = [{"pattern": "kept.*", "history": {"kind": "durable"}}]
 PRESS = """
-const button = [...document.querySelectorAll(arguments[0])].find((each) => each.textContent === arguments[1]);
+const button = [...document.querySelectorAll(arguments[0])].find((each) =>
+  !each.disabled && each.textContent === arguments[1]);
 button?.click();
 return Boolean(button);
 """

@@ -96,7 +96,7 @@ class Console(SynchronousTestCase):
         tab.driver.get(link)
         tab.wait(lambda: tab.texts("h1") == ["Overview"])
         self.assertNotIn("relay_", tab.driver.current_url)
-        tab.wait(lambda: len(tab.texts(".plot .stroke")) == 7)
+        tab.wait(lambda: len(tab.texts(".plot .stroke")) == 11)
         tab.wait(lambda: any(text.startswith(f"Sessions{SESSIONS + 1:,}") for text in tab.texts(".chart")))
 
         tab.driver.get(self.node.page + "console#/sessions")
@@ -138,6 +138,32 @@ class Console(SynchronousTestCase):
         tab.one(".sheet tbody a").click()
         tab.wait(lambda: "is read-only" in tab.one(".detail").text)
         self.assertFalse(tab.one(".actions .bad").is_enabled())
+
+    def test_lists_update_without_disturbing_the_user(self):
+        """Rows appear and move while the focus, the selected text and the scroll position stay."""
+        tab, node = self.tab, self.node
+        talker = Talker(node.stream, "ann")
+        self.addCleanup(talker.close)
+        for number in range(10, 70):
+            talker.ask(kind="publish", name=f"orders.{number}", body=1)
+        talker.ask(kind="subscribe", name=STRANGE)
+        sign_in(tab, node, "channels?sort=-members")
+        tab.wait(lambda: len(tab.texts(".sheet tbody a")) == 61)
+        self.assertEqual(tab.texts(".sheet tbody a")[0], STRANGE)
+        self.assertEqual(tab.texts("[data-id='orders.40'] td")[:2], ["0", "1"], "no subscribers, one stored")
+        state = "return [document.activeElement.dataset.row, String(getSelection()), scrollY]"
+        before = tab.driver.execute_script(
+            "const link = document.querySelector('[data-row=\"orders.40\"]'); link.focus();"
+            f"getSelection().selectAllChildren(link); {state}"
+        )
+        self.assertEqual((before[:2], before[2] > 0), (["orders.40"] * 2, True))
+        talker.ask(kind="publish", name="orders.40", body=2)
+        tab.wait(lambda: tab.texts("[data-id='orders.40'] td")[:2] == ["0", "2"])
+        self.assertEqual(tab.driver.execute_script(state), before)
+        talker.ask(kind="subscribe", name="orders.40")
+        tab.wait(lambda: "orders.40" in tab.texts(".sheet tbody a")[:2])
+        self.assertEqual(tab.driver.execute_script(state)[:2], before[:2])
+        self.assertEqual(tab.complaints(), [])
 
     def test_drain_asks_for_confirmation(self):
         """Clients are sent away after a confirmation that says how many; then others are let in again."""
@@ -194,6 +220,13 @@ class Console(SynchronousTestCase):
         tab.one("#config-text").send_keys("[limits]\nframe_bytes_max = 100000\n")
         tab.one("details .main").click()
         tab.wait(lambda: "limits.frame_bytes_max" in "".join(tab.texts("[role=status] code")))
+
+        self.node.config["auth"] = {"allow_anonymous": True}
+        self.node.write_config()
+        operate(self.node, "node.reload", {})
+        tab.driver.get(self.node.page + "console#/tokens")
+        tab.wait(lambda: tab.texts("button:disabled") == ["Create token"])
+        self.assertIn("auth.jwt", tab.texts("button:disabled + small")[0])
 
     def test_operator_tasks_work_on_every_page(self):
         """A dead letter is requeued; a message that another page publishes is followed; a token is made; every page has
@@ -267,6 +300,9 @@ class Console(SynchronousTestCase):
             f"./api/v1/trace?channel=a&ticket={ticket}",
         )
         self.assertEqual(heard, "open")
+
+        logged = [each["text"] for each in operate(node, "node.log", {"limit": 1000})["lines"]]
+        self.assertIn("listening on", "\n".join(logged).partition("is running")[0], "the ports are opened first")
 
         for page in PAGES:
             tab.driver.get(f"{node.page}console#/{page}")
