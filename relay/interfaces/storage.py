@@ -189,8 +189,10 @@ class ISharedSessions(ISessionStore):
     first: int = Attribute("This node assigns the session numbers that follow this one.")
     troubled: bool = Attribute("Whether any session may belong to a lost node.")
 
-    def claim(device: tuple[str, str, str], done: Callable[[OwnedSession | RelayError | None], object]) -> None:
-        """Take over the session of a (realm, user, device) if the node that owns it is lost.
+    def claim(
+        device: tuple[str, str, str], done: Callable[[OwnedSession | RelayError | None], object], abandoned: int = 0
+    ) -> None:
+        """Take over the session of a (realm, user, device) if its node is lost, or its number is ``abandoned``.
 
         ``done`` receives an error, None if there is no such session, or the session together with the node that owned
         it at the time of the lookup.

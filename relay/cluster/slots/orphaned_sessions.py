@@ -178,8 +178,10 @@ class OrphanAdopter:
 
     # --- adoption for a reconnecting client -------------------------------------------------------------------------
 
-    def claim(self, device: Device, done: Callable[[OwnedSession | RelayError | None], object]) -> None:
-        """Find a device's session, and adopt it if its holder is lost.
+    def claim(
+        self, device: Device, done: Callable[[OwnedSession | RelayError | None], object], abandoned: int = 0
+    ) -> None:
+        """Find a device's session, and adopt it if its holder is lost or its number is ``abandoned``.
 
         If a majority of the Raft group is unreachable, only the local replica is checked.
         """
@@ -195,7 +197,9 @@ class OrphanAdopter:
                     done(held)
                 elif not held:
                     done(None)
-                elif self._is_reachable(held[0].holder) or held[0].number in self._adopting:
+                elif held[0].number in self._adopting or (
+                    held[0].number != abandoned and self._is_reachable(held[0].holder)
+                ):
                     done(held[0])
                 elif lag_error is not None:
                     done(lag_error)

@@ -156,9 +156,11 @@ class SlotSessions:
         """Whether there may be orphaned sessions."""
         return self._orphans.troubled
 
-    def claim(self, device: Device, done: Callable[[OwnedSession | RelayError | None], object]) -> None:
-        """Find a device's session, and adopt it if its holder is lost."""
-        self._orphans.claim(device, done)
+    def claim(
+        self, device: Device, done: Callable[[OwnedSession | RelayError | None], object], abandoned: int = 0
+    ) -> None:
+        """Find a device's session, and adopt it if its holder is lost or its number is ``abandoned``."""
+        self._orphans.claim(device, done, abandoned)
 
     def take(self) -> Sequence[StoredSession]:
         """Return the sessions from ``own``, renumbered. They stay there until they have been replicated."""

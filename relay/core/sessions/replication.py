@@ -25,13 +25,14 @@ from zope.interface import implementer
 
 from relay.core.sessions.gap_fill import GapFill
 from relay.core.sessions.migration.lookup import FETCH_S
-from relay.core.sessions.migration.messages import TakeoverRequest
+from relay.core.sessions.migration.messages import TakeoverRequest, name_of
 from relay.core.sessions.persistence import CORE, PersistedState, PersistentSession, core_state, credential_of
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
+from relay.wire.internode import SESSION, Target
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -64,6 +65,8 @@ class ReplicatedSessions:
         """This node's sessions that are in the store, by number."""
         self._wills: dict[Session, tuple[int, bytes]] = {}
         """The number and stored state of each non-persistent session that has wills."""
+        self._released: set[int] = set()
+        """The stored copies of sessions that have migrated away, until their new nodes have replaced them."""
         self._changed: dict[Session, None] = {}
         self._failed: dict[PersistentSession | Session, None] = {}
         self._unreachable = False
@@ -183,6 +186,36 @@ class ReplicatedSessions:
         if self._failed and not waits:
             self._hub.wheel.after(AGAIN_S, again)
 
+    def release(self, session: Session) -> None:
+        """Stop updating the stored copy of a session that has left for another node, but do not delete it.
+
+        The new node's first write replaces the copy. Until then it is the only durable record of the session, and the
+        only sign to other nodes that the device must not start a new one. If the session turns out to be on no node,
+        because the migration or the new node failed, this node adopts the copy.
+        """
+        stored = session.stored
+        if stored is None or not (stored.adoptable and stored.number and session.device):
+            return
+        number, stored.number = stored.number, 0  # so that ending the session here does not delete the copy
+        device = session.realm.name, session.user, session.device
+        self._held.pop(number, None)
+        self._released.add(number)
+
+        def check() -> None:
+            if number in self._released:
+                assert self._hub.remote_nodes is not None
+                alive = self._here(device) or self._hub.remote_nodes.find("-", Target(SESSION, name_of(*device)))
+                self._store.claim(device, checked, 0 if alive else number)
+
+        def checked(found: OwnedSession | RelayError | None) -> None:
+            if isinstance(found, RelayError) or (found is not None and found.number == number):
+                self._hub.wheel.after(AGAIN_S, check)
+            elif number in self._released:
+                self._released.remove(number)
+                self._store.change([SessionChange(number, ended=True)], lambda error: None)  # frees the number
+
+        self._hub.wheel.after(AGAIN_S, check)
+
     # --- clients that come back -------------------------------------------------------------------------------------
 
     def find(self, device: Device, goes_on: bool, done: Found) -> bool:
@@ -276,6 +309,7 @@ class ReplicatedSessions:
 
         That node now owns the session's wills, and the client must reconnect.
         """
+        self._released.discard(number)
         session = self._held.pop(number, None)
         if session is None or self._hub.sessions.get(session.id) is not session:
             return

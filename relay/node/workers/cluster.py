@@ -86,14 +86,14 @@ class ClusterServer:
         def change(worker: int, asked: tuple[str, list[SessionChange]], answer: Answer) -> None:
             sessions.change(asked[1], partial(answer, None), asked[0])
 
-        def claim(worker: int, device: Device, answer: Answer) -> None:
+        def claim(worker: int, asked: tuple[Device, int], answer: Answer) -> None:
             def found(held: OwnedSession | RelayError | None) -> None:
                 answer((None, error_row(held)) if isinstance(held, RelayError) else (held, None), None)
 
-            sessions.claim(device, found)
+            sessions.claim(asked[0], found, asked[1])
 
         work.register("sessions", tuple[str, list[SessionChange]], change)
-        work.register("claim", Device, claim)
+        work.register("claim", tuple[Device, int], claim)
 
     def _values(self, what: str, values: Sequence[LastValue]) -> None:
         piece: list[LastValue] = []
@@ -214,13 +214,15 @@ class RemoteSessions:
         """The value of ``ISharedSessions.troubled`` that worker 0 last reported."""
         return self._known.state.troubled
 
-    def claim(self, device: Device, done: Callable[[OwnedSession | RelayError | None], object]) -> None:
+    def claim(
+        self, device: Device, done: Callable[[OwnedSession | RelayError | None], object], abandoned: int = 0
+    ) -> None:
         """Claim a device's stored session through worker 0."""
 
         def found(held: tuple[OwnedSession | None, Error | None] | None, error: RelayError | None) -> None:
             done(error if held is None else held[0] or error_of(held[1]))
 
-        self._work.request(0, "claim", device, tuple[OwnedSession | None, Error | None], found)
+        self._work.request(0, "claim", (device, abandoned), tuple[OwnedSession | None, Error | None], found)
 
     def take(self) -> Sequence[StoredSession]:
         """Return no sessions, because a secondary worker has no local store."""

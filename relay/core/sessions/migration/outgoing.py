@@ -297,8 +297,11 @@ class OutgoingMigration:
     def _unstore(self) -> None:
         """Delete this node's stored copy of the session.
 
-        Either the new node has stored the session, or the session will never arrive there.
+        Either the session has arrived at the new node, or it never will. A replicated copy stays until that node has
+        replaced it.
         """
+        if self._migrations.sessions.stored.replicated is not None:
+            self._migrations.sessions.stored.replicated.release(self.session)
         self.session.unacked = None
         self._migrations.sessions.stored.ended(self.session)
 

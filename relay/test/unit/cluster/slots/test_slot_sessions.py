@@ -6,6 +6,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.errors import Unavailable
 from relay.store.sqlite.replica.sessions import ReplicaSessions
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX
@@ -65,6 +66,45 @@ class SessionTests(Case):
 
     def setUp(self):
         self.begin()
+
+    def release_to_a_node_that_cannot_store(self):
+        """Migrate the session of ``ann``, with one waiting message, to node 3, whose Raft links are cut."""
+        self.away()
+        self.said(self.bob, publish("t", b"1", 1, 1))
+        for other in (1, 2):
+            self.all.slots.groups.cut(3, other)
+        client = MqttNode(core=self.all.cores[3]).client("ann", clean=False)
+        self.all.run(4)
+        client.lose()
+        self.assertEqual(self.holders("ann"), [3])
+
+    def test_new_node_dies_before_it_stores_a_migrated_session(self):
+        self.release_to_a_node_that_cannot_store()
+        self.all.kill(3)
+        ann = self.connected(2, "ann", clean=False)
+        self.assertEqual((ann.welcome[1:], self.payloads(ann)), ((1, 0), [b"1"]))
+
+    def test_copy_on_the_old_node_is_replaced_once_the_new_node_can_store(self):
+        """The old copy neither competes with the migrated session, nor comes back after that has ended."""
+        self.release_to_a_node_that_cannot_store()
+        self.all.join(3)
+        self.all.run(5)
+        self.assertEqual(self.holders("ann"), [3])
+        self.connected(3, "ann", clean=True).lose()
+        self.all.run(5)
+        self.assertEqual(self.connected(1, "ann", clean=False).welcome[1:], (0, 0))
+
+    def test_migration_fails_after_the_old_node_has_released_the_session(self):
+        self.away()
+        self.said(self.bob, publish("t", b"1", 1, 1))
+        stalled = self.patch(IncomingMigration, "_arrive", lambda *arguments: None)
+        client = MqttNode(core=self.all.cores[3]).client("ann", clean=False)
+        self.all.run(1)
+        client.lose()
+        stalled.restore()
+        self.all.run(9)
+        ann = self.connected(2, "ann", clean=False)
+        self.assertEqual((ann.welcome[1:], self.payloads(ann)), ((1, 0), [b"1"]))
 
     def test_at_once(self):
         """A client that is at another node before anybody has adopted its session finds all of it: subscriptions, what
