@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable
 from functools import partial
 from pathlib import Path
@@ -43,9 +42,9 @@ class AuthService(NodeService):
         self._node = node
         self._threads = ThreadPool(0, max(1, config.auth.scrypt_threads_max), "relay-scrypt")
         self._passwords = PasswordCheckPool(node.reactor, self._threads, config.auth.scrypt_threads_max)
-        self.revocations = Revocations(
-            Path(config.data), time.time, partial(deferToThreadPool, node.reactor, self._threads), node.owns_data
-        )
+        # Tokens expire by the hub's clock, which in a cluster may differ from the system's. Revocations must too.
+        in_thread = partial(deferToThreadPool, node.reactor, self._threads)
+        self.revocations = Revocations(Path(config.data), node[CoreService].hub.wall, in_thread, node.owns_data)
         self.api_keys = ApiKeySessions(config.api)
         self._users = _users_in_redis(node)
         self._authentication = self._made(config)

@@ -58,7 +58,8 @@ class StoreFactory:
         self._reactor = reactor
         self._now_s = now_s
         self._random_bytes = random_bytes
-        self._age_clock = AgeClock(self._now_ms, self._now_ms if steady_s is None else lambda: int(steady_s() * 1000))
+        self._steady_ms = None if steady_s is None else lambda: int(steady_s() * 1000)
+        self._age_clock = AgeClock(self._now_ms, self._steady_ms or self._now_ms)
         self._memory: MemoryStore | None = None
         self._sqlite: SqliteStore | None = None
         self._ticker: LoopingCall | None = None
@@ -104,15 +105,21 @@ class StoreFactory:
         """Return the catalogs of the history stores that are in use."""
         return [each.history for each in (self._memory, self._sqlite) if each is not None]
 
-    def transferable_history(self) -> TransferableHistory:
+    def transferable_history(self, now_s: Callable[[], float]) -> TransferableHistory:
         """Create an in-memory history that can be moved to another process.
 
         It shares the memory store's quota. The caller must call its ``sweep`` method periodically.
+
+        Args:
+            now_s: Returns the cluster's time, by which all nodes stamp their publications and by which these expire.
         """
         from relay.store.memory.history_transfer import TransferableHistory
 
-        budget = self._in_memory().budget
-        return TransferableHistory(self._options, budget, self._now_ms, self._random_bytes, self._age_clock).begin()
+        def now_ms() -> int:
+            return int(now_s() * 1000)
+
+        budget, ages = self._in_memory().budget, AgeClock(now_ms, self._steady_ms or now_ms)
+        return TransferableHistory(self._options, budget, now_ms, self._random_bytes, ages).begin()
 
     def _in_memory(self) -> MemoryStore:
         if self._memory is None:

@@ -125,7 +125,7 @@ class ClusterNodeService(NodeService):
         if self.stores is not None:
             self.stores.share_queues(section.node, core, self.exchange)
             self._memory = self.stores.share_memory(
-                core, self.exchange, node[StorageService].stores.transferable_history
+                core, self.exchange, partial(node[StorageService].stores.transferable_history, core.hub.wall)
             )
             self._sessions = self.stores.share_sessions(core, self.exchange, node[StorageService].sessions)
             self.connector.migrations.share(self.stores.catch_up)

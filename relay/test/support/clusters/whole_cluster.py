@@ -48,7 +48,7 @@ class WholeCluster:
         memory: MemoryNode = MemoryNode(SlotLeaders(slots), exchange, core.histories, core.hub.wheel, clock)
         self.memories[node] = memory
         stores = self.stores[node] = StoreFactory(self.config.store, "", clock, core.hub.wall, groups.dice.randbytes)
-        self.leaders[node] = memory.lead(slots, stores.transferable_history)
+        self.leaders[node] = memory.lead(slots, lambda: stores.transferable_history(core.hub.wall))
         for each in slots:
             slots.on_leader[-1](each.number)  # these groups were already running
         first = groups.dice.getrandbits(62)
