@@ -510,7 +510,7 @@ def _handle_goodbye(connection: Connection, session: Session, goodbye: Goodbye) 
     """Handle the client's goodbye. The connection may already have closed."""
     gate = connection._gate
     gate.metrics.closes["client"] += 1
-    text = f"the client left {goodbye.text}".strip()
+    text = f"the client left: {goodbye.text}" if goodbye.text else "the client left"
     if not goodbye.reconnect and goodbye.reason == kinds.NORMAL:
         gate.sessions.farewell(session)
     if connection.session is session:
