@@ -21,7 +21,6 @@ from relay.errors import ConfigError
 
 START_S: Final = 30.0
 STOP_S: Final = 10.0
-TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 JWT_SECRET: Final = "bench-secret-of-thirty-two-bytes!!"
 ECHO_PLUGIN: Final = "relay.bench.serving:plugin"
 """The plugin that ``relay.bench.echo_server`` defines.
@@ -45,10 +44,10 @@ def pin(to: set[int]) -> None:
 
 
 def cpu_s(pid: int) -> float:
-    """Return the CPU time of a process and its live children, with clock-tick resolution (usually 10 ms)."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    """Return the CPU time of a process and its live children. Raises ``OSError`` if it has ended."""
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_PER_S + sum(cpu_s(int(child)) for child in children)
+    # This is Linux's clock ID for a process, as from clock_getcpuclockid(3). /proc has only 10 ms of resolution.
+    return time.clock_gettime(~pid << 3 | 2) + sum(cpu_s(int(child)) for child in children)
 
 
 def resident_bytes(pid: int) -> int:
