@@ -144,6 +144,9 @@ class ProxyTests(SynchronousTestCase):
         ports = {"listen 80;": f"listen 127.0.0.1:{port};", "127.0.0.1:8080": f"127.0.0.1:{self.node.web}"}
         self.proxy("nginx", "nginx.conf", ports, "-c {file}", port)
         self.check(port)
+        # Without client_max_body_size, nginx would answer 413 instead of passing the request on.
+        head = b"POST /api/v1/batch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1500000\r\n\r\n"
+        self.assertIn(b" 401 ", self.send(port, head + b" " * 1000).recv(4096)[:20])
 
     def test_haproxy_configuration_works(self):
         """HAProxy; also for relay's own protocol, with the PROXY protocol."""
