@@ -468,7 +468,7 @@ class Settings(SynchronousTestCase):
     def test_of_the_client(self) -> None:
         """Targets, names and paths."""
         self.assertEqual([str(target_of(each)) for each in (22, "[::1]:22")], ["127.0.0.1:22", "[::1]:22"])
-        for wrong in ("", "http://x", "70000", "host:"):
+        for wrong in ("", "https://x", "70000", "host:"):
             self.assertRaises(errors.ConfigError, target_of, wrong)
         mistakes: list[dict[str, Any]] = [{"name": "Demo"}, {"name": "a\n"}, {"path": "/a/../b"}, {"to": ("ann",)}]
         for fields in mistakes:

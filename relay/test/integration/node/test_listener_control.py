@@ -161,7 +161,7 @@ class DeclaredTests(SynchronousTestCase):
         for settings, words in (
             ({"adress": "tcp:1"}, "did you mean address"), ({"address": "tcp:1", "protocols": ["rely"]}, "relay"),
             ("{address: [", "settings:"), ("hello", "expected an object"), (None, "expected an object"),
-            ({"address": 9000}, "settings: listeners[0].address"), ({1: 2}, "must be text"),
+            ({"address": [9000]}, "settings: listeners[0].address"), ({1: 2}, "must be text"),
         ):  # fmt: skip
             self.assertIn(words, str(self.assertRaises(RelayError, read_listener, "extra", settings, {})))
 
