@@ -179,7 +179,7 @@ def parse_arguments(argv):
         "bin/test", None, DESCRIPTION, EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
     # One more than the number of CPUs, because many tests spend their time waiting.
-    jobs = os.environ.get("RELAY_TEST_JOBS") or str(min((os.cpu_count() or 1) + 1, JOBS_DEFAULT_MAX))
+    jobs = os.environ.get("RELAY_TEST_JOBS") or str(min((os.cpu_count() or 1) + 2, JOBS_DEFAULT_MAX))
     parser.add_argument("names", nargs="*", metavar="name")
     parser.add_argument("-j", "--jobs", type=job_count, default=jobs, help="processes at a time (default: %(default)s)")
     parser.add_argument("--record", action="store_true", help="save each module's time in tools/durations.tsv")

@@ -62,7 +62,7 @@ class Http(Transfers):
     def test_uploads_that_are_refused(self) -> None:
         """Each with the status that tus names."""
         answers = [
-            self.create(5, user=""), self.create(5, to=b"other"), self.create(5, b"../a"), self.create(2**39),
+            self.create(5, user=""), self.create(5, to=b"other"), self.create(5, b"\xff"), self.create(2**39),
             self.ask("POST", "/files", "ann", b"", **TUS), self.ask("POST", "/files", "ann"),
         ]  # fmt: skip
         self.assertEqual([each.status for each in answers], [401, 403, 400, 413, 400, 412])
