@@ -144,7 +144,7 @@ class MajulaClientProtocol(DialectProtocol):
                 return (_returned(package),)
             case "QUIT":
                 return (write(kinds.GOODBYE, Goodbye(kinds.NORMAL)),)
-        self._node.perform(package.method, args, partial(self._done, package))
+        self._node.perform(package.method, args, partial(self._performed, package))
         return NOTHING
 
     def _call(self, package: Package, args: Args) -> Iterable[Message]:
@@ -184,6 +184,12 @@ class MajulaClientProtocol(DialectProtocol):
         asked = call.package
         content = Package("RPC_RESULT", fun=asked.fun, invokeid=asked.invokeid, result=result, detail=why or "")
         self.line.write(encoded(content))
+
+    def _performed(self, asked: Package, result: object) -> None:
+        """Report the outcome of a node-level method. Log a failure that Majula's SDK would ignore."""
+        if isinstance(result, errors.RelayError) and asked.method not in RESPONSES:
+            self.setting.warn(f"majula {asked.method}", f"majula: {asked.method} of {self._client!r} failed: {result}")
+        self._done(asked, result)
 
     def _done(self, asked: Package, result: object) -> None:
         method = "RPC_RESULT" if asked.method == "RPC" else RESPONSES.get(asked.method)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from relay.dialects.majula import frames
@@ -20,6 +21,8 @@ The value is high, so that a link that never answers is chosen last.
 """
 PROBES_MAX: Final = 8
 """The maximum number of unanswered cost requests per link."""
+SETTLE_S: Final = 1.0
+"""The time that a neighbour is given to process the response to its first cost request."""
 
 
 class DuplicateFilter:
@@ -50,11 +53,15 @@ class DuplicateFilter:
 
 
 class _Meter:
-    """The measured cost of a link. ``probes`` maps the text of each pending cost request to its send time."""
+    """The measured cost of a link. ``probes`` maps the text of each pending cost request to its send time.
+
+    ``mutual_s`` is the time from which the neighbour is known to have its own link to this node.
+    """
 
     def __init__(self) -> None:
         self.probes: dict[str, float] = {}
         self.cost = 0
+        self.mutual_s = inf
 
 
 class Neighbours:
@@ -116,6 +123,15 @@ class Neighbours:
     def costs(self) -> dict[str, int]:
         """Return the cost of the link to each neighbour, in nanoseconds."""
         return {node: self._meters[link].cost or COST_UNMEASURED for node, link in self.newest.items()}
+
+    def confirm(self, link: MajulaLinkProtocol, from_s: float) -> None:
+        """Record that the neighbour has its own link to this node from the time ``from_s`` at the latest."""
+        meter = self._meters[link]
+        meter.mutual_s = min(meter.mutual_s, from_s)
+
+    def is_mutual(self, link: MajulaLinkProtocol, now_s: float) -> bool:
+        """Return whether the neighbour is known to have its own link to this node."""
+        return link in self._meters and self._meters[link].mutual_s <= now_s
 
     def probe(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
         """Record that a cost request with ``text`` is being sent."""

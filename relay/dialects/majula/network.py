@@ -20,7 +20,7 @@ from relay.dialects.majula import frames
 from relay.dialects.majula.advertisements import Advertisements
 from relay.dialects.majula.builtin_functions import rfc3339
 from relay.dialects.majula.frames import Frame
-from relay.dialects.majula.neighbours import DuplicateFilter, Neighbours
+from relay.dialects.majula.neighbours import SETTLE_S, DuplicateFilter, Neighbours
 from relay.dialects.majula.remote_node import RemoteNodeProtocol
 from relay.dialects.majula.routes import LinkSet, Routes
 from relay.dialects.majula.streams import Streams
@@ -158,13 +158,17 @@ class Network:
 
     def _direct(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         if frame.type == frames.COST_REQUEST:
+            # The response creates the neighbour's link. Two relays would wait forever for each other to list theirs.
+            self.neighbours.confirm(link, self.home.now() + SETTLE_S)
             self.neighbours.write(link, self._own(Frame(frames.COST_ACK, frame.data, to=link.peer, ttl=1)))
         elif frame.type == frames.COST_ACK:
             self.neighbours.measure(link, frame.data, self.home.now())
             self._meet()
         elif frame.type == frames.HEARTBEAT:
-            before = self.routes.hops
-            if not self.routes.hear(link.peer, frames.inside(frame, LinkSet), self.home.now()):
+            before, links = self.routes.hops, frames.inside(frame, LinkSet)
+            if self.options.node in (links.get(link.peer) or ()):
+                self.neighbours.confirm(link, self.home.now())
+            if not self.routes.hear(link.peer, links, self.home.now()):
                 limit = self.options.links_max
                 self.home.setting.warn("majula links", f"majula: links beyond {limit} are ignored (majula.links_max)")
             self._find()
@@ -246,15 +250,20 @@ class Network:
                 member.routed = True
 
     def _beat(self, links: list[MajulaLinkProtocol]) -> None:
+        """Send a cost request and a heartbeat on each link.
+
+        The heartbeat is empty until the neighbour has its own link to this node. Before that, it could not reach the
+        listed nodes, and a Majula node would search for a route to them forever.
+        """
         unix_s, now_s = self.home.setting.wall(), self.home.now()
         known = self.routes.told(next(self._versions), rfc3339(unix_s), now_s)
-        beat = self._own(frames.carrying(frames.HEARTBEAT, known))
-        beat.ttl = 1
+        full, empty = (self._own(frames.carrying(frames.HEARTBEAT, each)) for each in (known, {}))
+        full.ttl = empty.ttl = 1
         probe = str(int(unix_s * 1e9))
         for link in links:
             self.neighbours.probe(link, probe, now_s)
             self.neighbours.write(link, self._own(Frame(frames.COST_REQUEST, probe, to=link.peer, ttl=1)))
-            self.neighbours.write(link, beat)
+            self.neighbours.write(link, full if self.neighbours.is_mutual(link, now_s) else empty)
 
     def _announce(self) -> None:
         for frame in self._offers.due(self.home.topics(), self.home.services()):

@@ -17,6 +17,7 @@ links that it knows.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping
 from heapq import heappop, heappush
 from typing import Final
@@ -117,11 +118,19 @@ class Routes:
         """Return the live links to list in a heartbeat.
 
         This node's own links are given the version ``version``. ``time`` is the current time in RFC 3339 format.
+
+        A link is listed only if the other listed links lead to it, because a Majula node's route search never ends if
+        it knows of a node that it cannot reach.
         """
-        edges = [Edge(self._me, node, cost, version, f"{self._me}-1") for node, cost in self.own.items()]
-        edges += [each.edge for each in self._known.values() if self._lives(each, now_s)]
+        edges = deque(Edge(self._me, node, cost, version, f"{self._me}-1") for node, cost in self.own.items())
+        outgoing: dict[str, list[Edge]] = {}
+        for known in self._known.values():
+            if self._lives(known, now_s):
+                outgoing.setdefault(known.edge.source, []).append(known.edge)
         links: dict[str, dict[str, Edge]] = {}
-        for edge in edges:
+        while edges:
+            edge = edges.popleft()
+            edges += outgoing.pop(edge.target, ())
             edge.updated = time
             links.setdefault(edge.source, {})[edge.target] = edge
         return links

@@ -281,8 +281,14 @@ class Signaling(DialectProtocol):
             self._turns.after(wait_s, check)
 
     def _give_up(self, key: Key, why: str) -> None:
+        assert self._me is not None
         self._end(self._pending.pop(key).call)
-        self._write(RESPONSE, SERVER, {"error": why, "invoke_id": key[1]})
+        # Majula's server sends only ``error`` and ``invoke_id``, but its nodes panic without the other fields.
+        data = {
+            "error": why, "invoke_id": key[1], "from_node_id": self._me.node_id, "to_node_id": key[0],
+            "public_addr": "", "success": False, "error_msg": why,
+        }  # fmt: skip
+        self._write(RESPONSE, SERVER, data)
 
     def _end(self, call: str) -> None:
         if call:

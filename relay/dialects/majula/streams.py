@@ -13,6 +13,10 @@ again later (FRPResendRequest).
 FRPClose carries a stub ID, which Majula handles inconsistently: it sends the ID of the sending stub, but on receipt
 expects the ID of the receiving stub. relay therefore sends the receiving stub's ID, and accepts either. relay's IDs are
 random, so the two cannot be confused.
+
+relay sends its close after all data is acknowledged, so a close with the receiver's ID takes effect at once. Majula's
+close can overtake its data, or belong to an earlier connection with the same ID. A close with the sender's ID therefore
+takes effect only once the stream has been idle for ``CLOSE_IDLE_S``.
 """
 
 from __future__ import annotations
@@ -36,6 +40,8 @@ if TYPE_CHECKING:
 CHUNK_BYTES: Final = 32_768
 AHEAD_MAX: Final = 7024
 """Majula's window, in messages."""
+CLOSE_IDLE_S: Final = 5
+"""How long a stream must be idle before Majula's close takes effect, as in Majula."""
 RESEND_REQUESTS_MAX: Final = 100
 """The maximum number of missing messages to request at a time, as in Majula."""
 OVERHEAD_BYTES: Final = 128
@@ -101,7 +107,7 @@ class Stub:
         self._asked: set[int] = set()
         self._fitting = 1
         """How many messages of the most recent size fit in the window. Limits retransmission requests."""
-        self._paused = self._peer_closed = False
+        self._paused = self._peer_closing = self._peer_closed = False
 
     # --- for the endpoint -------------------------------------------------------------------------------------------
 
@@ -153,6 +159,11 @@ class Stub:
                 self._unacked_bytes -= len(self._unacked.pop(seq)) + OVERHEAD_BYTES
                 self._stuck = False
 
+    def peer_closing(self) -> None:
+        """Handle a close that more data may follow. The stream stays usable until it is idle."""
+        if not self._peer_closing:
+            self._peer_closing, self.quiet_s = True, 0
+
     def peer_closed(self) -> None:
         """Handle a close from the remote stub, after delivering the data that it sent."""
         self._peer_closed = True
@@ -189,6 +200,9 @@ class Stub:
         elif self.quiet_s > options.stream_idle_s:
             self.reset("the stream was idle for too long (majula.stream_idle_s)")
         else:
+            # If the node is unreachable, the silence does not show that it has sent everything.
+            if self._peer_closing and self.quiet_s > CLOSE_IDLE_S and self.node in self._network.members:
+                self.peer_closed()
             if self._stuck and self._unacked:
                 for seq in sorted({next(iter(self._unacked)), self._sent}):
                     self._again(seq)
@@ -301,8 +315,10 @@ class Streams:
                 self._pump()
         elif frame.type == frames.CLOSE:
             stub = self.find(frame.source, frame.data)
-            if stub is not None:
+            if stub is not None and frame.data == stub.id:
                 stub.peer_closed()
+            elif stub is not None:
+                stub.peer_closing()
         elif frame.type == frames.RESPONSE and (frame.source, frame.invoke_id) in self._asking:
             self._opened(frame)
         else:

@@ -153,7 +153,9 @@ async def signals(stage: Stage, way: Way) -> None:
     await say(one, "heartbeat", timestamp=1)
     await hear(one, "heartbeat_response")
     await say(one, "request_kcp_connection", to_node_id="nobody", invoke_id="i1")
-    same(await hear(one, "kcp_connection_response"), {"error": "target node not found", "invoke_id": "i1"})
+    why = "target node not found"
+    failed = {"error": why, "error_msg": why, "invoke_id": "i1", "from_node_id": one, "to_node_id": "nobody"}
+    same(await hear(one, "kcp_connection_response"), failed | {"public_addr": "", "success": False})
     await say(one, "request_kcp_connection", other, to_node_id=other, invoke_id="i2")
     request = {"to_node_id": other, "invoke_id": "i2", "from_node_id": one}
     same(await hear(other, "request_kcp_connection"), request)

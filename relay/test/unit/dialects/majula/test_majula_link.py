@@ -52,6 +52,7 @@ class Routing(MajulaCase):
 
     def test_stale_link_revives_only_with_higher_version(self) -> None:
         """A link that is repeated with the same version dies, is not learned anew, and lives again by a higher one."""
+        self.n1.send(frames.HEARTBEAT, link_set(("n1", "relay", 1, 1)))
         for second in range(25):
             self.n1.send(frames.HEARTBEAT, link_set(("n1", "a", 1, 7), ("a", "n1", 1, 7), ("n1", "b", 1, second)))
             self.relay.second()
@@ -60,6 +61,28 @@ class Routing(MajulaCase):
         self.assertEqual({key: list(each) for key, each in told.items()}, {"relay": ["n1"], "n1": ["b"]})
         self.n1.send(frames.HEARTBEAT, link_set(("n1", "a", 1, 8)))
         self.assertEqual(self.relay.nodes(), ["majula:a", "majula:n1"])
+
+    def test_heartbeat_is_empty_until_neighbour_has_its_link(self) -> None:
+        """The link exists once the neighbour lists it, or a second after its cost request was answered."""
+        self.relay.second()
+        self.n2.send(frames.COST_REQUEST, "1")
+        self.relay.network.tick()
+        self.assertEqual([each.data(frames.HEARTBEAT) for each in (self.n1, self.n2)], [[{}] * 3] * 2)
+        self.n1.send(frames.HEARTBEAT, link_set(("n1", "relay", 1, 1)))
+        self.relay.second()
+        for each in (self.n1, self.n2):
+            self.assertEqual(list(each.data(frames.HEARTBEAT)[0]["relay"]), ["n1", "n2"])
+
+    def test_heartbeat_names_only_reachable_nodes(self) -> None:
+        """When a neighbour leaves, its links and those behind it disappear from the same heartbeat."""
+        self.n1.send(frames.HEARTBEAT, link_set(("n1", "relay", 1, 1), ("x", "y", 1, 1)))
+        self.n2.send(frames.HEARTBEAT, link_set(("n2", "relay", 1, 1), ("n2", "a", 1, 1), ("a", "n2", 1, 1)))
+        self.relay.second()
+        self.assertEqual(set(self.n1.data(frames.HEARTBEAT)[-1]), {"relay", "n1", "n2", "a"})
+        self.n2.transport.lose()
+        self.relay.second()
+        told = self.n1.data(frames.HEARTBEAT)[-1]
+        self.assertEqual({key: list(each) for key, each in told.items()}, {"relay": ["n1"], "n1": ["relay"]})
 
     def test_restarted_neighbour_may_reset_versions(self) -> None:
         """A neighbour may count from 0 again; a distant node's link is used while its other direction lives."""

@@ -64,7 +64,9 @@ class SignalingCase(WebCase):
 
     def assert_fails(self, said: list[Any], words: str) -> None:
         """The server's response to a request has them."""
-        self.assertEqual(said, [frame(RESPONSE, "server", "a", {"error": ANY, "invoke_id": ANY})])
+        data = dict.fromkeys(("error", "error_msg", "invoke_id", "to_node_id"), ANY)
+        data |= {"from_node_id": "a", "public_addr": "", "success": False}
+        self.assertEqual(said, [frame(RESPONSE, "server", "a", data)])
         self.assertIn(words, said[0]["data"]["error"])
 
 
@@ -95,7 +97,9 @@ class Requests(SignalingCase):
         """A node that is not there, says nothing or leaves: the one that has asked hears of it."""
         self.use(direct=Direct(ring_s=1, calls_per_session_max=1))
         a, b = self.node("a"), self.node("b")
-        self.assertEqual(a.send(request("x"))[0]["data"], {"error": "target node not found", "invoke_id": "i1"})
+        why = "target node not found"
+        expected = {"error": why, "error_msg": why, "invoke_id": "i1", "from_node_id": "a", "to_node_id": "x"}
+        self.assertEqual(a.send(request("x"))[0]["data"], expected | {"public_addr": "", "success": False})
         a.send(request("b"))
         self.assert_fails(a.send(request("b", "i2")), "direct.calls_per_session_max")
         self.pass_time(1.5)

@@ -70,11 +70,24 @@ class Streams(StreamCase):
         Neighbour(self.relay, "n2").send(frames.DATA, {"stub_id": stub.id, "seq": 1, "data": "eA=="})
         for seq in (1, 3, 1, 10_000):
             self.piece(stub.id, seq, b"%d" % seq)
-        self.n1.send(frames.CLOSE, "stub-1")
+        self.n1.send(frames.CLOSE, stub.id)
         self.assertEqual((self.n1.data(frames.RESEND), end.why), ([{"stub_id": "stub-1", "seq": 2}], None))
         self.piece(stub.id, 2, b"2")
         self.assertEqual((end.got, end.why), (b"123", ""))
         self.assertEqual(self.n1.data(frames.ACK)[-1], {"stub_id": "stub-1", "ack": 3})
+
+    def test_close_of_earlier_connection_does_not_interrupt_traffic(self) -> None:
+        """Majula reuses the ID, so the previous connection's closes can reach the next one."""
+        stub, end = self.accept()
+        for seq in (1, 2, 3):
+            self.n1.send(frames.CLOSE, "stub-1")
+            self.seconds(4)
+            self.piece(stub.id, seq, b"?")
+            stub.write(b"!")
+            self.assertEqual((self.pieces(), end.why), ([(seq, b"!")], None))
+            self.n1.send(frames.ACK, {"stub_id": stub.id, "ack": seq})
+        self.seconds(6)
+        self.assertEqual((end.got, end.why), (b"???", ""))
 
     def test_slow_reader(self) -> None:
         """A sender that minds no window loses nothing, in any order, and relay keeps no more than its window."""
@@ -187,10 +200,31 @@ class Files(StreamCase):
             self.assertFalse((self.folder / name).exists())
             if name == "a":
                 self.n1.send(frames.CLOSE, "stub-1")
+                self.seconds(6)
             else:
                 self.assertTrue(self.n1.result("init", "_close_file", {"stub_id": stub})["ok"])
             self.assertEqual((self.folder / name).read_bytes(), b"hello")
             (self.folder / name).unlink()
+        self.assertEqual(self.names(), ["there"])
+
+    def test_close_may_overtake_data(self) -> None:
+        """The file gets its name only when no data has followed the close for five seconds."""
+        stub = self.open("a", "w")["peer_stub_id"]
+        self.n1.send(frames.CLOSE, "stub-1")
+        for seq in (1, 2, 4, 3):
+            self.piece(stub, seq, b"%d" % seq)
+            self.seconds(5)
+            self.assertNotIn("a", self.names())
+        self.seconds(1)
+        self.assertEqual((self.folder / "a").read_bytes(), b"1234")
+
+    def test_upload_is_deleted_if_link_is_lost_after_close(self) -> None:
+        """More data may have been in flight."""
+        self.piece(self.open("a", "w")["peer_stub_id"], 1, b"half")
+        self.n1.send(frames.CLOSE, "stub-1")
+        self.n1.transport.lose()
+        for _ in range(11):
+            self.relay.second()
         self.assertEqual(self.names(), ["there"])
 
     def test_download_larger_than_window_completes(self) -> None:
