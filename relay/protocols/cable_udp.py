@@ -19,7 +19,8 @@ from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.datagram.sockets import Address, Batch, DatagramSocket, address_of, bound_socket
 from relay.protocols.detection import ProtocolDetectorFactory
 
-DATAGRAM_BYTES_MAX: Final = 65_507
+DATAGRAM_BYTES_MAX: Final = 1024
+"""The size of the read buffer in Cable's client, which disconnects after a larger packet."""
 
 
 class PacketTransport:
@@ -41,6 +42,12 @@ class PacketTransport:
         while at < len(data) and 0 < (size := packets.size_of(data, at)) <= len(data) - at:
             if size <= DATAGRAM_BYTES_MAX:
                 whole.append(data[at : at + size])
+            else:
+                self._port.factory.listener_context.warn(
+                    "cable datagram",
+                    f"cable: a packet of {size} bytes is dropped, because UDP clients accept at most "
+                    f"{DATAGRAM_BYTES_MAX}; send less, or use TCP",
+                )
             at += size
         self._unsent = data[at:]
         if self._open and whole:

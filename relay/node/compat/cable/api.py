@@ -150,10 +150,17 @@ class _Node(msgspec.Struct):
     id: int
 
 
+def _object(data: bytes) -> dict[str, object]:
+    """Decode a JSON object and convert its keys to lower case, because Cable accepts them in any case."""
+    return {key.lower(): value for key, value in msgspec.json.decode(data, type=dict[str, object]).items()}
+
+
 async def _answer(methods: CableApi, request: Request, data: bytes) -> object:
     """Run the method for the request's path. Return the JSON result, or None for a plain ``ok``."""
     query = dict(parse_qsl(request.query, max_num_fields=PARAMETERS_MAX))
     user = query.get("uid", "")
+    if not user and request.path in ("/isOnline", "/listChannels", "/kickUser"):
+        raise errors.BadBody("the query parameter uid is required")
     match request.path:
         case "/inspect":
             return [await methods.inspect()]
@@ -166,9 +173,9 @@ async def _answer(methods: CableApi, request: Request, data: bytes) -> object:
         case "/kickUser":
             await methods.kick_user(user)
         case "/kickNode":
-            await methods.kick_node(msgspec.json.decode(data, type=_Node).id)
+            await methods.kick_node(msgspec.convert(_object(data), _Node).id)
         case "/joinChannel" | "/leaveChannel":
-            member = msgspec.json.decode(data, type=_Member)
+            member = msgspec.convert(_object(data), _Member)
             await (methods.join if request.path == "/joinChannel" else methods.leave)(member.uid, member.channels)
         case _:
             return dict(zip(("total", "success"), await _sent(methods, request, data), strict=True))

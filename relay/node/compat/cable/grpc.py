@@ -41,14 +41,14 @@ async def _answer(methods: CableApi, name: str, message: bytes) -> bytes:
         await methods.kick_node(said.number(1))
         return b""
     if name == "SendToAll":
-        return flat(*enumerate(await methods.send_to_all(said.number(2), said.data(3)), 1))
+        return flat(*enumerate(await methods.send_to_all(*_content(message, 1)), 1))
     whom = said.data(1).decode()
     match name:
         case "IsOnline":
             return flat((1, await methods.is_online(whom)))
         case "SendToUser" | "SendToChannel":
             send = methods.send_to_user if name == "SendToUser" else methods.send_to_channel
-            return flat(*enumerate(await send(whom, said.number(3), said.data(4)), 1))
+            return flat(*enumerate(await send(whom, *_content(message, 2)), 1))
         case "ListChannels":
             roles = await methods.channels_of(whom)
             return flat(*((1, flat((1, key.encode()), (2, role.encode()))) for key, role in roles.items()))
@@ -61,3 +61,16 @@ async def _answer(methods: CableApi, name: str, message: bytes) -> bytes:
             roles = {each.data(1).decode(): each.data(2).decode() for each in entries}
             await (methods.join if name == "JoinChannel" else methods.leave)(whom, roles)
     return b""
+
+
+def _content(message: bytes, first: int) -> tuple[int, bytes]:
+    """Return the kind and payload of a send request, which are in the field ``first`` and the next one.
+
+    Earlier versions of Cable have a QoS in ``first``, and the other two after it. Such a request is recognized by a
+    number in the second of these fields, or by the presence of the third.
+    """
+    fields = dict(read_fields(message))
+    if isinstance(fields.get(first + 1), int) or first + 2 in fields:
+        first += 1
+    said = FlatMessage(message)
+    return said.number(first), said.data(first + 1)

@@ -6,6 +6,7 @@ from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
+from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
@@ -161,9 +162,11 @@ class CableTests(FramedCase):
         self.assertEqual((said(2, PING_UDP), port.ignored), ([], 3))
         self.assertEqual(said(1, CONNECT_UDP), [(ACCEPTED, 1)])
         self.assertEqual(sorted(said(2, CONNECT_UDP)), [(ACCEPTED, 2), (DUPLICATE, 1)])
-        for body in (bytes(70_000), bytes(5000)):
-            self.native.send(kinds.PUSH, "x", body, user="1")
-        self.assertEqual([len(each) for each, _ in said(2)], [5008])
+        with capturedLogs() as logged:
+            for body in (bytes(1018), bytes(70_000), bytes(1017)):
+                self.native.send(kinds.PUSH, "x", body, user="1")
+            self.assertEqual([len(each) for each, _ in said(2)], [1024])
+        self.assertIn("a packet of 1025 bytes is dropped", "".join(map(formatEvent, logged)))
         port.stopListening()
         self.assertEqual((said(3, connect("x"))[:], said(2, NORMAL)), ([], [(b"closed", 0)]))
         self.assertEqual(self.door.listener_context.open, 0)
