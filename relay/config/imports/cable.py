@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Final
 
 from relay.config.imports.source_file import ForeignConfig, Json
@@ -18,7 +19,13 @@ def imported(old: ForeignConfig) -> Json:
         raise ConfigError("there are no listeners; is this the configuration of Cable?")
     method = old.take("auth.method", "pass")
     options: Json = {"kinds": _kinds(old)} | ({"passwords": False} if method == "pass" else {})
-    listeners = [_listener(old, f"listeners.{each}", options) for each in old.parts("listeners")]
+    listeners = []
+    for key in [f"listeners.{each}" for each in old.parts("listeners")]:
+        listener = _listener(old, key, options)
+        if old.take(f"{key}.autoStart", True):
+            listeners.append(listener)
+        else:
+            old.notes.append(f"{key}: omitted because autoStart is false; to enable it, add {json.dumps(listener)}")
     for key, port, carrier in (("httpPort", 1888, "http"), ("grpcPort", 1887, "grpc")):
         place = {"name": f"api-{carrier}", "address": f"tcp:{old.take(key, port)}"}
         listeners.append(place | {"protocols": ["cable", carrier], "cable": options})
@@ -49,8 +56,6 @@ def _listener(old: ForeignConfig, key: str, options: Json) -> Json:
         found |= {"address": f"udp:0.0.0.0:{port}", "transport": network}
     if network in ("tls", "wss", "quic"):
         found["tls"] = {"certificate": old.take(f"{key}.tls.certFile", ""), "key": old.take(f"{key}.tls.keyFile", "")}
-    if not old.take(f"{key}.autoStart", True):
-        old.notes.append(f"{key}.autoStart: every listener of the file starts; `relay listener start` adds one later")
     old.drop(f"{key}.queueSize", "the send buffer for a client is `slow.queue_bytes_max`")
     return found
 

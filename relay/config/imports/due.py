@@ -21,7 +21,10 @@ def imported(old: ForeignConfig) -> Json:
     if not served:
         raise ConfigError("there is no network.tcp.server, ws or kcp; is this the configuration of a gate of due?")
     connections = sum(old.take(f"network.{each}.server.maxConnNum", 5000) for each in served)
-    listeners = [_listener(old, each, packet) for each in served]
+    listeners = {each: _listener(old, each, packet) for each in served}
+    if "tcp" in listeners and "ws" in listeners and listeners["tcp"]["address"] == listeners["ws"]["address"]:
+        del listeners["tcp"]
+        old.notes.append("network.tcp.server: it has the same address as ws, so the listener `ws` serves both")
     old.notes.append("auth: clients of due are anonymous until a handler binds them; they may call `due.*` alone")
     old.drop("packet.bufferBytes", "the largest frame is `limits.frame_bytes_max`")
     for key in ("cluster", "locate", "registry", "transport"):
@@ -29,7 +32,7 @@ def imported(old: ForeignConfig) -> Json:
     old.drop("eventbus", "brokers are in docs/integrations/brokers.md")
     old.drop("log", "use the `log` section")
     auth = {"allow_anonymous": True, "anonymous": {"names": False, "permissions": {"call": ["due.*"]}}}
-    return {"listeners": listeners, "auth": auth, "limits": {"connections_max": connections}}
+    return {"listeners": list(listeners.values()), "auth": auth, "limits": {"connections_max": connections}}
 
 
 def _listener(old: ForeignConfig, network: str, packet: Json) -> Json:

@@ -96,6 +96,20 @@ class Imports(CommandCase):
             self.assertEqual((found.auth.allow_anonymous, len(found.auth.jwt)), (anybody, issuers))
             self.assertEqual("no client can log in" in remarks, method == "static")
 
+    def test_cable_listener_without_auto_start_becomes_a_comment(self) -> None:
+        """Its port stays closed, and its certificate need not exist."""
+        stopped = "  - {network: tls, autoStart: false, tls: {certFile: cert.pem, keyFile: key.pem}}\n"
+        found, remarks = self.imported("cable", "config.yaml", CABLE.replace("METHOD", "pass") + stopped)
+        self.assertNotIn("tcp:1884", [each.address for each in found.listeners])
+        self.assertIn("# listeners.3: omitted", remarks)
+        self.assertIn("tcp:1884", remarks)
+
+    def test_due_servers_on_one_port_share_a_listener(self) -> None:
+        """TCP and WebSocket have the same port in due's sample configuration."""
+        text = '[network.tcp.server]\naddr = ":3553"\n[network.ws.server]\naddr = ":3553"\n'
+        (listener,) = self.imported("due", "etc.toml", text)[0].listeners
+        self.assertEqual((listener.address, listener.protocols), ("tcp:3553", ("due", "websocket")))
+
     def test_cable_cluster(self) -> None:
         """Several nodes become a mesh."""
         text = CABLE.replace("clusterSize: 1", "clusterSize: 3").replace("enabled: true, db", "enabled: false, db")
