@@ -79,7 +79,9 @@ class DueLocator(Section, frozen=True, kw_only=True):
     username: Annotated[str, Meta(description="user name (Redis ACL); empty: the default user")] = ""
     password: Annotated[Secret, Meta(description="password; empty: none")] = ""
     database: Annotated[int, Meta(ge=0, le=65_535, description="number of the database")] = 0
-    prefix: Annotated[Name, Meta(description="prefix of its keys and channels")] = "due:locate"
+    prefix: Annotated[
+        Name, Meta(description="prefix of its keys and channels: due's own prefix, followed by `:locate`")
+    ] = "due:locate:locate"
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a command")] = 3.0
 
 

@@ -168,17 +168,17 @@ class ClusterTests(RedisTestCase):
     async def locator_works(self):
         section = DueLocator(address=self.seed, timeout_s=60)
         locator = Locator(section, "gate", partial(HostnameEndpoint, reactor), reactor, lambda *_: None)
-        self.write("HSET", "due:locate:user:0:node", "game", "a")
+        self.write("HSET", "due:locate:locate:user:0:node", "game", "a")
         await locator.bind(0)
         locator.start()
         self.addCleanup(locator.stop)
         await self.until(lambda: locator.nodes[0])
         for uid in range(8):
             self.assertTrue(await locator.bind(uid))
-            self.assertEqual(self.write("GET", f"due:locate:user:{uid}:gate"), b"gate")
+            self.assertEqual(self.write("GET", f"due:locate:locate:user:{uid}:gate"), b"gate")
         for uid, server in enumerate(self.cluster.primaries, 1):
             event = f'{{"uid":{uid},"type":2,"insID":"b","insKind":"node","insName":"game"}}'
-            publish = partial(server.call, "PUBLISH", "due:locate:cluster:node:event", event)
+            publish = partial(server.call, "PUBLISH", "due:locate:locate:cluster:node:event", event)
             await self.until(lambda uid=uid, publish=publish: publish() >= 0 and locator.nodes[uid] == {"game": "b"})
 
     async def lost_shard_fails_only_its_channels(self):

@@ -436,7 +436,7 @@ class ServerTests(WithServers):
         """Nodes find the gate of a user, unless another has taken over; the gate follows the user's nodes."""
         redis = RedisProcess()
         self.addCleanup(redis.close)
-        redis.start().ask("HSET", "due:locate:user:7:node", "game", "a")
+        redis.start().ask("HSET", "due:locate:locate:user:7:node", "game", "a")
         section = DueLocator(address=f"127.0.0.1:{redis.port}", timeout_s=600)
         locator = Locator(section, "relay", partial(HostnameEndpoint, self.reactor), self.reactor, lambda *_: None)
         event = '{"uid":7,"type":%d,"insID":"b","insKind":"node","insName":"game"}'
@@ -447,21 +447,21 @@ class ServerTests(WithServers):
             await self.until(lambda: locator.nodes[7] and b":1" in (redis.ask("PUBSUB", "NUMSUB", channel) or b""))
             self.assertTrue(await locator.bind(7) and await locator.bind(8))
             self.assertEqual(locator.nodes, {7: {"game": "a"}, 8: {}})
-            self.assertIn(b"relay", redis.ask("GET", "due:locate:user:7:gate"))
-            redis.ask("HSET", "due:locate:user:7:node", "game", "b")
+            self.assertIn(b"relay", redis.ask("GET", "due:locate:locate:user:7:gate"))
+            redis.ask("HSET", "due:locate:locate:user:7:node", "game", "b")
             redis.ask("PUBLISH", channel, event % 2)
             await self.until(lambda: locator.nodes[7] == {"game": "b"})
             redis.ask("PUBLISH", channel, event % 4)
             await self.until(lambda: not locator.nodes[7])
-            redis.ask("SET", "due:locate:user:8:gate", "another")
+            redis.ask("SET", "due:locate:locate:user:8:gate", "another")
             locator.unbind(7)
             locator.unbind(8)
             await locator.bind(9)
-            found = redis.ask("MGET", "due:locate:user:7:gate", "due:locate:user:8:gate") or b""
+            found = redis.ask("MGET", "due:locate:locate:user:7:gate", "due:locate:locate:user:8:gate") or b""
             self.assertEqual(found.split(), [b"*2", b"$-1", b"$7", b"another"])
             await locator.stop()
 
-        channel = "due:locate:cluster:node:event"
+        channel = "due:locate:locate:cluster:node:event"
         self.drive(run)
 
     def test_gate_uses_and_joins_registry(self) -> None:
