@@ -54,6 +54,10 @@ class ClusterClock:
         agreed += self._steady_s()
         return own if -SKEW_S_MAX <= own - agreed <= SKEW_S_MAX else agreed
 
+    def confirmed(self) -> float:
+        """Return ``now``, or 0 until a majority's clocks have agreed. Use this to decide what has expired."""
+        return 0.0 if self._agreed is None else self.now()
+
     def agreed_ms(self) -> int | None:
         """Return a time that a majority's clocks have reached, or None if this process has never seen them agree."""
         return None if self._agreed is None else int((self._agreed + self._steady_s()) * 1000)

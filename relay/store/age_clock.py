@@ -27,15 +27,15 @@ class AgeClock:
     """Computes expiry cutoffs that account for steps of the wall clock. It may be used from any thread.
 
     Args:
-        wall_ms: Returns Unix time in milliseconds.
+        wall_ms: Returns Unix time in milliseconds, or 0 while the time is not known. Nothing expires until it is.
         steady_ms: Returns monotonic time in milliseconds.
     """
 
     def __init__(self, wall_ms: Callable[[], int], steady_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
         self._steady_ms = steady_ms
-        now = steady_ms()
-        self._steps: tuple[tuple[int, int], ...] = ((now, wall_ms() - now),)
+        now, wall = steady_ms(), wall_ms()
+        self._steps: tuple[tuple[int, int], ...] = ((now, wall - now),) if wall else ()
         """One (monotonic start time, offset of the wall clock from the monotonic clock) pair per step."""
 
     def before_ms(self, length_ms: int) -> int:
@@ -46,7 +46,9 @@ class AgeClock:
         now = self._steady_ms()
         wall = self._wall_ms()
         steps = self._steps
-        if abs(wall - now - steps[-1][1]) >= STEP_MS:
+        if not wall:
+            return -length_ms
+        if not steps or abs(wall - now - steps[-1][1]) >= STEP_MS:
             # Two threads may detect the same step. Recording it once or twice is equally harmless.
             steps = self._steps = (*steps[1 - STEPS_MAX :], (now, wall - now))
         # Fast path: the clock has never been stepped.

@@ -112,6 +112,7 @@ class StoreFactory:
 
         Args:
             now_s: Returns the cluster's time, by which all nodes stamp their publications and by which these expire.
+                It returns 0 while that time is not known, and then nothing expires.
         """
         from relay.store.memory.history_transfer import TransferableHistory
 

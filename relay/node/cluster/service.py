@@ -124,9 +124,9 @@ class ClusterNodeService(NodeService):
         links.use(routes)
         if self.stores is not None:
             self.stores.share_queues(section.node, core, self.exchange)
-            self._memory = self.stores.share_memory(
-                core, self.exchange, partial(node[StorageService].stores.transferable_history, core.hub.wall)
-            )
+            assert core.cluster_clock is not None
+            history = partial(node[StorageService].stores.transferable_history, core.cluster_clock.confirmed)
+            self._memory = self.stores.share_memory(core, self.exchange, history)
             self._sessions = self.stores.share_sessions(core, self.exchange, node[StorageService].sessions)
             self.connector.migrations.share(self.stores.catch_up)
         self._health = ClusterHealth(

@@ -45,3 +45,16 @@ class ClusterTimeTests(SynchronousTestCase):
             history.read(HistoryQuery("r", "c", limit=10), pages.append)
             self.now_s += 61
         self.assertEqual([len(page.publications) for page in pages], [1, 0])
+
+    def test_shared_in_memory_history_waits_for_the_time_of_the_cluster(self):
+        clock, stamp_ms = self.node[core.CoreService].cluster_clock, self.now_s * 1000
+        history = self.node[StorageService].stores.transferable_history(clock.confirmed)
+        day = Retention(age_ms_max=DAY_S * 1000)
+        history.append([HistoryAppend("r", "c", b"x", stamp_ms, day, stamp_ms + 60_000)], lambda batch: None)
+        self.now_s += 3 * DAY_S
+        pages = []
+        for voters in ((1, 2, 3), (1,)):  # first no other voter has been heard, then this node is the majority
+            clock.compare(voters)
+            history.sweep()
+            history.read(HistoryQuery("r", "c", limit=10), pages.append)
+        self.assertEqual([len(page.publications) for page in pages], [1, 0])
