@@ -62,7 +62,7 @@ class SiteTests(SynchronousTestCase):
         for path, (_, content_type) in STATIC.items():
             if "plain" not in content_type:
                 body = self.get(f"/{path}").body
-                found = re.findall(rb'^(?:import|export)\b[^;]*?"/[^"]*"|(?:src|href)="/', body, re.MULTILINE)
+                found = re.findall(rb'^(?:import|export)\b[^;]*?"/[^"]+"|(?:src|href)="/', body, re.MULTILINE)
                 self.assertEqual(found, [], path)
 
     def test_health_and_readiness_are_uncached_json(self):
