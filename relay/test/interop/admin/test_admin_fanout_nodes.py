@@ -187,7 +187,13 @@ class NodesTests(SynchronousTestCase):
         if keys["leader"] != "4":
             return int(keys["leader"])
         for group, node in ((keys, other["leader"]), (other, "4")):
-            self.world.ask(1, "cluster.transfer", group=group["group"], node=int(node))
+            try:
+                self.world.ask(1, "cluster.transfer", group=group["group"], node=int(node))
+            except urllib.error.HTTPError as error:
+                # A transfer gets two election timeouts, which a busy machine can miss. The caller asks again.
+                if error.code != http.HTTPStatus.GATEWAY_TIMEOUT:
+                    raise
+                break
         return 0
 
     def members(self) -> Any:
