@@ -1,4 +1,4 @@
-"""Gives an adopted session the durable publications that it missed while no node was serving it.
+"""Delivers to an adopted session the durable publications that it missed while no node was serving it.
 
     adopted ─▶ subscribed again ─▶ for each channel: read after its position ─▶ add the live events ─▶ resumable
 

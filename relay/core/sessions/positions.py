@@ -1,4 +1,4 @@
-"""Tracks how far a persistent session has got in each durable channel.
+"""Tracks a persistent session's offset in each durable channel.
 
 The positions are stored in the same write as the session's messages, so they always describe exactly what the stored
 session has received. A node that adopts the session reads everything after them from the history (``gap_fill``).
