@@ -48,7 +48,7 @@ from relay.protocols.stun.port import StunEndpoint
 from relay.protocols.systemd import SystemdEndpoint
 from relay.protocols.tls import TlsContexts, context_of
 from relay.protocols.udp.endpoint import UdpEndpoint
-from relay.protocols.websocket import AutobahnFactory
+from relay.protocols.websocket import WebSocketAcceptor
 from relay.util.addresses import AddressCounter
 from relay.util.timer_wheel import TimerWheel
 
@@ -205,7 +205,7 @@ class ListenerService(Service):
                 self.listener_context.tls = TLSMemoryBIOFactory(self.contexts, False, self.factory, reactor)
         self.listener_context.plain = _plain(listener)
         if "websocket" in listener.protocols:
-            self.listener_context.websockets = AutobahnFactory(self.listener_context)
+            self.listener_context.websockets = WebSocketAcceptor(self.listener_context)
         if "http" in listener.protocols:
             if site is None:
                 raise ConfigError(f"listener {self.name}: nothing is configured to be served over http")

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from relay.errors import RelayError
     from relay.nat.ice.turn.server import TurnServer
     from relay.protocols.datagram.port import WorkerHandoff
-    from relay.protocols.websocket import AutobahnFactory
+    from relay.protocols.websocket import WebSocketAcceptor
     from relay.util.timer_wheel import TimerCall
 
 log = Logger(namespace="relay.protocols.entrance")
@@ -162,7 +162,7 @@ class ListenerContext:
     plain: bool = False
     identity: bytes = b""
     pages: HttpAcceptor | None = None
-    websockets: AutobahnFactory | None = None
+    websockets: WebSocketAcceptor | None = None
     calls: GrpcAcceptor | None = None
     carriers: Callable[[PendingConnection], SetupProtocol] | None = None
     common: dict[str, Any] = attrs.field(factory=dict)

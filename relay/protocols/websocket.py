@@ -17,22 +17,16 @@ The close code is 1000 for ``normal``, and otherwise 4000 plus the close reason.
 
 from __future__ import annotations
 
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
-import txaio
-from autobahn.twisted.websocket import WebSocketServerFactory, WebSocketServerProtocol
-from autobahn.websocket.compress import PerMessageDeflateOffer, PerMessageDeflateOfferAccept
-from autobahn.websocket.types import ConnectionDeny
 from twisted.logger import Logger
-from twisted.python.failure import Failure
 
 from relay.config.listener import Listener
 from relay.core.fastpath import extension
 from relay.core.sessions.outbox import CONTROL
 from relay.dialects.registry import DialectSpec, SubprotocolSelector, on_websocket
 from relay.dialects.relay_v1 import WebSocketBinary, WebSocketJson
-from relay.errors import FrameTooLarge, RemoteProtocolError
+from relay.errors import RemoteProtocolError
 from relay.http import origin
 from relay.http.client_address import Headers
 from relay.protocols.dialect_output import StreamOutput, WebSocketOutput
@@ -48,6 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from relay.dialects.base import DialectProtocol
+    from relay.protocols.websocket_autobahn import AutobahnFactory, AutobahnProtocol
     from relay.wire.contracts import BoundedDialect
 
 log = Logger()
@@ -56,10 +51,6 @@ CODE_NORMAL: Final = 1000
 GOING_AWAY: Final = 1001
 PAGE_GONE: Final = write(kinds.GOODBYE, Goodbye(kinds.IDLE, text="its page was closed"))
 """The goodbye implied by a browser's ``GOING_AWAY``: the page is closed, so the session will not be resumed."""
-
-WINDOW_BITS: Final = 12
-MEMORY_LEVEL: Final = 5
-"""These settings limit zlib to 32 KB and 11 KB per connection, instead of the default 256 KB and 40 KB."""
 
 
 class WebSocketPeer(Peer):
@@ -229,205 +220,22 @@ def connection_of(
     return kind(listener_context, peer, dialect, websocket.TEXT if row.text else websocket.BINARY, machine)
 
 
-class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autobahn has no types
-    """Uses Autobahn for the handshake, and for the whole connection if an extension is negotiated."""
-
-    data: bytes
-    transport: Any
-    log = txaio.make_logger(level="none")  # a refused handshake is counted, not logged
-
-    def __init__(self, arrival: PendingConnection) -> None:
-        super().__init__()
-        self.arrival = arrival
-        self.listener_context = arrival.listener_context
-        self.carried: WebSocket | None = None
-        self.row: DialectSpec | None = None
-
-    def onConnect(self, request: Any) -> str | None:
-        """Check the path, origin and subprotocols. Raise ``ConnectionDeny`` with an HTTP status to reject them."""
-        denial = denied(self.arrival, request.path, request.origin, request.headers.get("host", ""), request.protocols)
-        if denial is not None:
-            if self.listener_context.on_refused is not None and denial[0] == HTTPStatus.FORBIDDEN:
-                self.listener_context.on_refused(self.arrival.host, request.origin or "", denial[1])
-            raise ConnectionDeny(*denial)
-        offers = self.factory.offers
-        query = [f"{name}={value}" for name, values in request.params.items() for value in values]
-        found = offers.choose(request.path, request.protocols, query)
-        if found is None:
-            raise ConnectionDeny(400, f"the subprotocol must be one of {', '.join(offers.subprotocols)}")
-        headers = [(name.encode(), value.encode("latin-1")) for name, value in request.headers.items()]
-        denial = located(self.arrival, headers)
-        if denial is not None:
-            raise ConnectionDeny(*denial)
-        self.row, subprotocol = found
-        return subprotocol or None
-
-    def onOpen(self) -> None:
-        """Hand the connection to a ``WebSocket`` after the handshake."""
-        self.arrival.arrived()
-        assert self.row is not None
-        transport = self.transport
-        carry = bool(self.websocket_extensions_in_use)
-        write = self.write_frames if carry else None
-        connection = connection_of(self.arrival, transport, self.row, write)
-        if carry:
-            self.carried = connection
-            connection.makeConnection(transport)
-            return
-        data, self.data = self.data, b""
-        self.transport = None
-        self.factory.countConnections -= 1
-        pass_on(transport, connection, data)
-
-    def _parseExtensionsHeader(self, header: str, removeQuotes: bool = True) -> list[Any]:  # noqa: N802, N803
-        """Drop the permessage-deflate offers that Autobahn cannot parse.
-
-        Autobahn would reject the client, but RFC 7692 section 5 requires such offers to be declined.
-        """
-        offers = super()._parseExtensionsHeader(header, removeQuotes)
-        return [each for each in offers if each[0] != PerMessageDeflateOffer.EXTENSION_NAME or _can_take(each[1])]
-
-    # --- with an extension: Autobahn's events to the WebSocket, its frames to Autobahn ------------------------------
-
-    def write_frames(self, data: bytes) -> None:
-        """Send the outbox's joined frames through Autobahn, which compresses them."""
-        for opcode, payload in frames_of(data):
-            if opcode == websocket.CLOSE:
-                self.sendCloseFrame(int.from_bytes(payload[:2]) if payload else None, payload[2:] or None)
-            elif opcode == websocket.PONG:
-                self.sendPong(payload)
-            else:
-                self.sendMessage(payload, opcode == websocket.BINARY)
-
-    def event(self, opcode: int, payload: bytes) -> None:
-        """Pass one event from the client to the ``WebSocket``."""
-        carried = self.carried
-        if carried is not None and not carried.peer.ended:
-            try:
-                carried.take(((opcode, payload),))
-            except Exception:  # noqa: BLE001 - a bug must not reach the reactor
-                carried.broken()
-
-    def onMessage(self, payload: bytes, isBinary: bool) -> None:  # noqa: N803 - autobahn's name
-        """Handle a message that Autobahn has decompressed and validated."""
-        self.event(websocket.BINARY if isBinary else websocket.TEXT, payload)
-
-    def onPing(self, payload: bytes) -> None:
-        """Answer a ping through the outbox, which is bounded."""
-        self.event(websocket.PING, payload)
-
-    def onPong(self, payload: bytes) -> None:
-        """Count a pong as a heartbeat."""
-        self.event(websocket.PONG, payload)
-
-    def onCloseFrame(self, code: int | None, reasonRaw: bytes | None) -> bool:  # noqa: N803 - autobahn's name
-        """Validate and handle the client's close frame."""
-        payload = b"" if code is None else code.to_bytes(2) + (reasonRaw or b"")
-        try:
-            number, _ = websocket.close_of(payload)
-        except UnicodeDecodeError:
-            self._fail_connection(websocket.INVALID_PAYLOAD, "the close reason is not UTF-8")
-            return True
-        if payload and number not in websocket.CLOSE_CODES and not 3000 <= number <= 4999:
-            self._fail_connection(websocket.PROTOCOL_ERROR, f"the close code {number} is not allowed")
-            return True
-        self.event(websocket.CLOSE, payload)
-        return True
-
-    def _fail_connection(self, code: int = 1001, reason: str = "") -> None:
-        # Autobahn calls this for every protocol violation. By default it would drop the client without a reason.
-        carried = self.carried
-        if carried is not None:
-            too_big = code == websocket.MESSAGE_TOO_BIG
-            carried.fail(FrameTooLarge(reason) if too_big else RemoteProtocolError(reason))
-
-    # --- a handshake that is refused --------------------------------------------------------------------------------
-
-    def sendHttpErrorResponse(
-        self,
-        code: int,
-        reason: str,
-        responseHeaders: Iterable[tuple[str, str]] | None = None,  # noqa: N803 - autobahn's name
-    ) -> None:
-        """Send a complete error response instead of only a status line."""
-        self.listener_context.refused += 1
-        if code == HTTPStatus.FORBIDDEN:
-            self.listener_context.report("websocket", self.arrival.host, reason)
-        headers = list(responseHeaders or ())
-        if code == HTTPStatus.UPGRADE_REQUIRED:
-            headers.append(("Upgrade", "websocket"))
-        self.sendData(error_response(code, reason, headers))
-
-    # --- IProtocol --------------------------------------------------------------------------------------------------
-
-    def dataReceived(self, data: bytes) -> None:
-        """Pass the handshake to Autobahn, and all later data too if an extension is in use."""
-        carried = self.carried
-        if carried is not None and carried.peer.ended:
-            carried.peer.forget(data)
-            return
-        try:
-            super().dataReceived(data)
-        except Exception:  # noqa: BLE001 - input that Autobahn cannot parse is the client's fault
-            if carried is not None:
-                carried.broken()
-            elif self.transport is not None:
-                self.failHandshake("the request cannot be read")
-
-    def connectionLost(self, reason: Failure) -> None:
-        """Notify the ``WebSocket``, or release the connection if its handshake never completed."""
-        super().connectionLost(reason)
-        # Autobahn's fired Deferreds refer to this object. Break the cycle so that it is freed without the GC.
-        self.is_closed = self.is_open = self.transport = None
-        carried, self.carried = self.carried, None
-        if carried is not None:
-            carried.connectionLost(reason)
-        else:
-            self.arrival.arrived()
-            self.listener_context.leave(self.arrival.host)
-
-
-class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn has no types
-    """Opens one listener's WebSocket connections, and configures Autobahn from its settings."""
-
-    noisy = False
+class WebSocketAcceptor:
+    """Opens one listener's WebSocket connections."""
 
     def __init__(self, listener_context: ListenerContext) -> None:
-        super().__init__(server=None, reactor=listener_context.clock)
         self.listener_context = listener_context
-        self._compression = self._star_origin = False
         self.configure()
 
     def configure(self) -> None:
         """Apply the listener's current settings to future connections."""
         listener = self.listener_context.listener
-        options = listener.websocket
-        self.offers = SubprotocolSelector(listener.protocols, options.path, _disabled_specs(listener))
-        self.protocols = self.offers.subprotocols
-        self._compression = options.compression
+        self.offers = SubprotocolSelector(listener.protocols, listener.websocket.path, _disabled_specs(listener))
+        self._compression = listener.websocket.compression
         self._star_origin = any(row.star_origin for row in on_websocket(listener.protocols))
-        self.setProtocolOptions(
-            versions=[13],
-            webStatus=False,
-            maxFramePayloadSize=options.message_bytes_max,
-            maxMessagePayloadSize=options.message_bytes_max,
-            failByDrop=True,
-            # relay enforces the timeouts itself, and checks origins in onConnect.
-            openHandshakeTimeout=0,
-            closeHandshakeTimeout=0,
-            allowNullOrigin=True,
-            tcpNoDelay=self.listener_context.listener.nodelay,
-            perMessageCompressionAccept=_deflate if options.compression else _no_extension,
-        )
-        # Autobahn would copy these settings to each connection and format them for an unused log line, which takes 0.3
-        # ms of a 0.5 ms handshake. Class attributes avoid that.
-        settings = {name: getattr(self, name) for name in WebSocketServerProtocol.CONFIG_ATTRS}
-        plain = {name: staticmethod(value) if callable(value) else value for name, value in settings.items()}
-        self._protocol = type("Opening", (AutobahnProtocol,), {**plain, "CONFIG_ATTRS": ()})
+        self._autobahn: AutobahnFactory | None = None
 
-    def serve(
-        self, arrival: PendingConnection, transport: Any, data: bytes, end: int
-    ) -> bytes:
+    def serve(self, arrival: PendingConnection, transport: Any, data: bytes, end: int) -> bytes:
         """Handle the upgrade request in ``data[:end]``. The rest of ``data`` is passed to the WebSocket.
 
         Returns:
@@ -455,33 +263,12 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
 
     def opening(self, arrival: PendingConnection) -> AutobahnProtocol:
         """Create the Autobahn protocol for a connection's handshake."""
-        protocol: AutobahnProtocol = self._protocol(arrival)
-        protocol.factory = self
-        return protocol
+        if self._autobahn is None:
+            # Imported lazily: it adds a tenth to the start-up time, and typical requests do not need it.
+            from relay.protocols.websocket_autobahn import AutobahnFactory
 
-
-def _deflate(offers: Iterable[Any]) -> Any:
-    for offer in offers:
-        if isinstance(offer, PerMessageDeflateOffer):
-            return PerMessageDeflateOfferAccept(
-                offer,
-                request_max_window_bits=WINDOW_BITS if offer.accept_max_window_bits else 0,
-                window_bits=min(WINDOW_BITS, offer.request_max_window_bits or WINDOW_BITS),
-                mem_level=MEMORY_LEVEL,
-            )
-    return None
-
-
-def _can_take(parameters: dict[str, list[Any]]) -> bool:
-    try:
-        PerMessageDeflateOffer.parse(parameters)
-    except Exception:  # noqa: BLE001 - Autobahn raises plain Exception
-        return False
-    return True
-
-
-def _no_extension(offers: Iterable[Any]) -> None:
-    return None
+            self._autobahn = AutobahnFactory(self.listener_context, self.offers)
+        return self._autobahn.opening(arrival)
 
 
 def frames_of(data: bytes) -> Iterator[Event]:

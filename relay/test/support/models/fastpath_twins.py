@@ -26,7 +26,7 @@ from relay.core.sessions.rate_limit import ConnectionRateLimiter
 from relay.errors import ApplicationError
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.listener_context import ListenerContext
-from relay.protocols.websocket import AutobahnFactory, frames_of
+from relay.protocols.websocket import WebSocketAcceptor, frames_of
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import CLIENT, MASK, request_head
@@ -125,7 +125,7 @@ class Side:
         listener_context = ListenerContext(
             listener, core.gate, core.flusher, core.hub.wheel, core.clock, config.limits, config.timing, config.slow
         )
-        listener_context.websockets = AutobahnFactory(listener_context)
+        listener_context.websockets = WebSocketAcceptor(listener_context)
         self.factory = ProtocolDetectorFactory(listener_context)
         self.application = Application(core.node, Handlers(running_max=20), core.clock, core.hub.metrics)
         self.application.add(Own(self))

@@ -20,7 +20,8 @@ from relay.http.site import Site
 from relay.protocols.listener_context import PendingConnection, SetupProtocol
 from relay.protocols.peer import Peer
 from relay.protocols.stream import StreamProtocol
-from relay.protocols.websocket import AutobahnProtocol, frames_of
+from relay.protocols.websocket import frames_of
+from relay.protocols.websocket_autobahn import AutobahnProtocol
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import MASK, Door, echo, opened, publication, request_head, websocket_frames
@@ -252,8 +253,8 @@ class ConversationTests(SynchronousTestCase):
         gc.collect()
         self.assertEqual((len(held), held[0]()), (1, None))
         websockets = self.door.listener_context.websockets
-        assert websockets is not None
-        self.assertEqual(websockets.countConnections, 0)
+        assert websockets is not None and websockets._autobahn is not None
+        self.assertEqual(websockets._autobahn.countConnections, 0)
 
     def test_nothing_left(self):
         """A connection that is over, whatever it was, is gone without the collector's help."""

@@ -11,7 +11,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Slow
 from relay.errors import FrameTooLarge
-from relay.protocols.websocket import WINDOW_BITS, AutobahnProtocol, frames_of
+from relay.protocols.websocket import frames_of
+from relay.protocols.websocket_autobahn import WINDOW_BITS, AutobahnProtocol
 from relay.test.support.fixtures.listener import MASK, echo, opened, publication, request_head, websocket_frames
 from relay.test.unit.protocols.test_websocket import DEFLATE, closing, compressing
 from relay.wire import kinds

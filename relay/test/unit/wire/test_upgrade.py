@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import WebSocket
-from relay.protocols.websocket import AutobahnProtocol
+from relay.protocols.websocket_autobahn import AutobahnProtocol
 from relay.test.support.fixtures.listener import MASK, Door, publication, request_head, websocket_frames
 from relay.wire import kinds, upgrade
 from relay.wire.websocket import CLOSE, client_frame, close_payload
