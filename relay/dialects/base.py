@@ -207,6 +207,8 @@ class DialectProtocol:
     """Whether the client also answers a cancelled call, if only to confirm the cancellation."""
     uses_expire_at = False
     """Whether tokens may set the expiry of a connection or subscription with the ``expire_at`` claim."""
+    aligned_records = False
+    """Whether TLS records must end between frames, because the client reads each frame with a single call."""
     certificate = ""
     """The common name of the client's verified certificate."""
     encoding: int = 0

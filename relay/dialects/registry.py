@@ -66,6 +66,8 @@ class DialectSpec(msgspec.Struct, frozen=True, kw_only=True):
         bare: Clients offer no subprotocol, even on the listener's own WebSocket path.
         any_path: Clients that offer one of the subprotocols may connect to a path that no other protocol uses.
         star_origin: Clients send ``Origin: *``, because their original server accepts nothing else by default.
+        library_origin: The ``Origin`` that the protocol's client library always sends. It counts as no origin, unless
+            the request comes from a browser.
         text: WebSocket messages are text instead of binary.
         messages: Creates the protocol object for a WebSocket, or None if WebSocket is not supported.
     """
@@ -80,6 +82,7 @@ class DialectSpec(msgspec.Struct, frozen=True, kw_only=True):
     bare: bool = False
     any_path: bool = False
     star_origin: bool = False
+    library_origin: str = ""
     queries: tuple[str, ...] = ()
     text: bool = False
     messages: Callable[[ListenerSettings], BoundedDialect] | None = None
@@ -242,8 +245,10 @@ ROWS: Final[dict[str, DialectSpec]] = {
         DialectSpec(name="due", protocol="due", first=ANY, quiet=True, stream=_due, path="/", bare=True, messages=_due),
         DialectSpec(name=SIGNALING, protocol=SIGNALING),
         DialectSpec(name="teleport", protocol="teleport", first=ANY, quiet=True, stream=_teleport),
-        DialectSpec(name=CABLE, protocol=CABLE, first=ANY, stream=_cable, path="/", subprotocols=(CABLE,),
-        messages=_cable),
+        DialectSpec(
+            name=CABLE, protocol=CABLE, first=ANY, stream=_cable, path="/", subprotocols=(CABLE,), messages=_cable,
+            library_origin="http://localhostt",
+        ),
         DialectSpec(
             name="fabrica", protocol="fabrica", first=ANY, stream=_fabrica, bare=True, star_origin=True,
             messages=_fabrica,

@@ -17,7 +17,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.core.sessions.outbox import CONTROL, JOIN_BYTES_MAX, BufferedPeer, Outbox, WriteThroughOutbox
+from relay.core.sessions.outbox import CONTROL, JOIN_BYTES_MAX, AlignedOutbox, BufferedPeer, Outbox, WriteThroughOutbox
 from relay.dialects.base import DialectProtocol
 from relay.errors import Full, Unsupported
 from relay.interfaces import IPeer
@@ -93,6 +93,8 @@ class Peer(BufferedPeer):
         # Skip the outbox's batching if the transport coalesces writes, unless they are compressed or encrypted.
         straight = write is None and transport not in SECURE and getattr(io, "joins_writes", False)
         box = WriteThroughOutbox if straight else Outbox
+        if transport in SECURE and self.machine is not None and self.machine.aligned_records:
+            box = AlignedOutbox
         self.outbox = box(listener_context.flusher, write or io.write, slow, self._overflow)
         # A wrapper method here would add a sixth to the cost of each delivery.
         self.send: Callable[..., None] = self.outbox.send

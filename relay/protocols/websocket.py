@@ -232,7 +232,9 @@ class WebSocketAcceptor:
         listener = self.listener_context.listener
         self.offers = SubprotocolSelector(listener.protocols, listener.websocket.path, _disabled_specs(listener))
         self._compression = listener.websocket.compression
-        self._star_origin = any(row.star_origin for row in on_websocket(listener.protocols))
+        rows = on_websocket(listener.protocols)
+        self._star_origin = any(row.star_origin for row in rows)
+        self._library_origins = [row.library_origin for row in rows if row.library_origin]
         self._autobahn: AutobahnFactory | None = None
 
     def serve(self, arrival: PendingConnection, transport: Any, data: bytes, end: int) -> bytes:
@@ -243,6 +245,9 @@ class WebSocketAcceptor:
         """
         if self._star_origin:
             head = upgrade.without_star_origin(data[:end])
+            data, end = head + data[end:], len(head)
+        for each in self._library_origins:
+            head = upgrade.without_library_origin(data[:end], each)
             data, end = head + data[end:], len(head)
         # Fast path: a typical, permitted request. Autobahn handles everything else.
         request = upgrade.read(data[:end])

@@ -98,6 +98,16 @@ def without_star_origin(head: bytes) -> bytes:
     return _STAR_ORIGIN.sub(b"", head)
 
 
+def without_library_origin(head: bytes, origin: str) -> bytes:
+    """Remove the header ``Origin: ORIGIN``, which a client library sends for want of a real origin.
+
+    A web page could have that origin too, so the header is kept if there is a User-Agent, which every browser sends.
+    """
+    if b"\r\nuser-agent:" in head.lower():
+        return head
+    return head.replace(b"\r\nOrigin: %b\r\n" % origin.encode(), b"\r\n")
+
+
 def response(request: Request, protocol: str) -> bytes:
     """Build the 101 response, with the subprotocol ``protocol`` ('' for none) and no extensions."""
     accept = b64encode(sha1(request.key.encode() + KEY_SUFFIX, usedforsecurity=False).digest())

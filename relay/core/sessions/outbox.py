@@ -37,6 +37,8 @@ from relay.wire.kinds import UNRELIABLE
 
 JOIN_BYTES_MAX: Final = 65_536
 """Above this size, frames are flushed immediately. The transport writes this much in one system call."""
+ALIGNED_BYTES_MAX: Final = 4096
+"""The most that ``AlignedOutbox`` joins. This is the read buffer of Go's WebSocket client, and fits in a TLS record."""
 
 # Policies per frame, in the ``flags`` of ``send``.
 BY_LISTENER: Final = 0
@@ -393,6 +395,32 @@ class WriteThroughOutbox(Outbox):
             self._hold(frame, key, flags)
         else:
             self._write(frame)  # type: ignore[misc]  # an outbox without a transport is always paused
+
+
+class AlignedOutbox(Outbox):
+    """An outbox for TLS clients that expect a single read to return a whole frame.
+
+    TLS starts a new record with each write, and cuts a longer write at arbitrary places. This outbox therefore joins
+    only as many frames as fit in ``ALIGNED_BYTES_MAX``, and writes a larger frame on its own.
+    """
+
+    __slots__ = ()
+
+    def flush(self) -> None:
+        """Write all queued frames, in as few calls as the limit allows."""
+        self._dirty = False
+        write, frames = self._write, self._frames
+        if not frames or write is None or self.paused:
+            return
+        self._frames = []
+        self.queued_bytes = 0
+        start = size = 0
+        for at, frame in enumerate(frames):
+            if size and size + len(frame) > ALIGNED_BYTES_MAX:
+                write(b"".join(frames[start:at]))
+                start, size = at, 0
+            size += len(frame)
+        write(b"".join(frames[start:]))
 
 
 class BufferedPeer:

@@ -3,7 +3,8 @@
     CONNECT ─▶ hello, with the client ID as the device      MESSAGE ─▶ push or publish, depending on its kind
     REQUEST ◀─▶ a call, in either direction                 CLOSE ◀─▶ goodbye
 
-Cable does not acknowledge messages, so a rejected message is only logged.
+Cable does not acknowledge messages, so a rejected message is only logged. Its client reads a packet's body with one
+call, so a body is never written in parts.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
 
     name = "cable"
     encode = EncodedMessage
+    aligned_records = True
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
@@ -88,9 +90,8 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             user = self.identity.user
             if self._to_me[0] != user:
                 self._to_me = user, packets.properties({USER: user} if user else {})
-            before = mapping.BYTES.get(message.name, b"\0") + self._to_me[1]
-            head = packets.head(packets.MESSAGE, len(before) + len(message.body))
-            self.line.write(head + before, message.body, key, flags)
+            body = mapping.BYTES.get(message.name, b"\0") + self._to_me[1] + message.body
+            self.line.write(packets.head(packets.MESSAGE, len(body)), body, key, flags)
         elif message.kind in ONE_WAY_KINDS:
             self.line.write(b"", shared.packet or self._encode_message(shared), key, flags)
         elif message.kind in ANSWERS:
@@ -180,8 +181,8 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             if message.kind == kinds.ERROR:
                 status = mapping.STATUSES.get(message.get(kinds.ERROR_CODE), mapping.FAILED)
                 payload = error_text(message).encode()
-            before = b"%b%c%b" % (number, status, packets.properties(properties_of(message)))
-            self.line.write(packets.head(packets.RESPONSE, len(before) + len(payload)) + before, payload)
+            body = b"%b%c%b%b" % (number, status, packets.properties(properties_of(message)), payload)
+            self.line.write(packets.head(packets.RESPONSE, len(body)), body)
 
     def _call(self, message: Message) -> None:
         number = _id_of(message)
@@ -190,7 +191,8 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             return
         self._calls[number] = message.seq
         before = number + packets.text(names.to_text(message.name)) + packets.properties(properties_of(message))
-        self.line.write(packets.head(packets.REQUEST, len(before) + len(message.body)) + before, message.body)
+        body = before + message.body
+        self.line.write(packets.head(packets.REQUEST, len(body)), body)
 
     def _coded(self, type_: int, code: int) -> None:
         self.line.write(packet(type_, bytes((code,)) + NO_PROPERTIES))

@@ -16,9 +16,11 @@ from relay.core.identity import Identity
 from relay.dialects.cable import packets
 from relay.protocols.cable_udp import CablePort
 from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.length_prefixed import FramedCase
 from relay.test.support.fixtures.listener import MASK, request_head
 from relay.test.support.strategies import runs
+from relay.test.unit.protocols.test_tls import TlsCase, TlsClient
 from relay.wire import kinds
 from relay.wire.handshake import Hello
 from relay.wire.websocket import BINARY, client_frame, server_frame
@@ -136,6 +138,16 @@ class CableTests(FramedCase):
         parts = (client_frame(BINARY, each, MASK) for each in (CONNECT[:5], CONNECT[5:] + PING))
         self.assertEqual(self.said(client, *parts), server_frame(BINARY, ACCEPTED) + server_frame(BINARY, PONG))
 
+    def test_origin_of_go_client_is_ignored(self) -> None:
+        """A browser with that origin is still rejected, and so is any other origin."""
+        self.use("websocket")
+        for headers, status in (
+            ({"Origin": "http://localhostt"}, b"101"),
+            ({"Origin": "http://localhostt", "User-Agent": "Mozilla/5.0"}, b"403"),
+            ({"Origin": "http://localhostt.example"}, b"403"),
+        ):
+            self.assertEqual(self.said(self.door.connect(), request_head("/", "cable", headers))[9:12], status)
+
     def test_udp_client_is_identified_by_address(self) -> None:
         """A client is its address; each packet is a datagram; the port closes after the last client."""
         sent: list[tuple[bytes, int]] = []
@@ -182,6 +194,30 @@ class CableTests(FramedCase):
     def test_parser_handles_chunking_and_corruption(self) -> None:
         """See ``assert_parses``."""
         self.assert_parses(lambda: (CONNECT, PING, TO_USER, TO_CHANNEL, REQUEST, OK, NORMAL), b"\x0f\xff\xff\xff\xff")
+
+
+class TlsTests(TlsCase):
+    """Cable's client reads a packet's body with one call, which returns at most one TLS record."""
+
+    def test_no_body_spans_two_records(self) -> None:
+        """This holds for a burst of small packets, and for a body that fills a record."""
+        core, door = Core(), self.door("cable")
+        door.listener_context.gate = core.gate
+        client = TlsClient(door.connect(), spoken=())
+        client.send(connect("ann"))
+        door.turn()
+        client.pump()
+        self.assertEqual(client.received, ACCEPTED)
+        payloads = [bytes(100)] * 400 + [bytes(16_377), bytes(5000), bytes(100)]
+        sender = core.guest("bob")
+        for payload in payloads:
+            sender.send(kinds.PUSH, "cable.0", payload, user="ann")
+        door.turn()
+        client.tls.bio_write(client.transport.take())
+        for payload in payloads:
+            body = b"\0" + packets.properties({packets.USER: "ann"}) + payload
+            head = packets.head(packets.MESSAGE, len(body))
+            self.assertEqual((client.tls.recv(len(head)), client.tls.recv(len(body))), (head, body))
 
 
 class FastPaths(SynchronousTestCase):
