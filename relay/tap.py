@@ -19,7 +19,8 @@ from relay.errors import ConfigError
 from relay.node.checks.config import check
 from relay.node.checks.preflight import folders, moved, ports
 from relay.node.process.banner import banner
-from relay.node.process.main import GC_THRESHOLDS, Node, log
+from relay.node.process.garbage_collection import GC_THRESHOLDS
+from relay.node.process.main import Node, log
 from relay.node.process.reactor import choose_reactor
 from relay.node.service import TICK_S
 

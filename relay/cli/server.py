@@ -39,6 +39,9 @@ def run(context: click.Context, config: str | None, ports: tuple[str, ...], bann
     another user after opening the ports, use "twistd relay".
     """
     # Imported lazily, so that --help stays fast.
+    from relay.node.process.garbage_collection import postpone_collections
+
+    postpone_collections()
     from twisted.scripts.twistd import ServerOptions, runApp  # type: ignore[attr-defined]
 
     if config is None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -20,9 +20,6 @@ from twisted.python.failure import Failure
 
 from relay.http.message import HttpPeer, Request
 from relay.http2 import status
-from relay.http2.call import GrpcCall
-from relay.http2.connection import Http2Connection
-from relay.http2.h2_tuning import Http2Options
 from relay.protocols.http.server import ListenerHttpPeer
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, pass_on
 from relay.protocols.peer import Peer
@@ -30,6 +27,10 @@ from relay.protocols.stream import StreamProtocol
 from relay.wire import kinds
 from relay.wire.contracts import BoundedDialect
 from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.http2.call import GrpcCall
+    from relay.http2.connection import Http2Connection
 
 log = Logger()
 
@@ -119,6 +120,10 @@ class GrpcServer:
 
     def _serve(self, arrival: PendingConnection, answers: GrpcMethods) -> Http2Connection:
         """Create the HTTP/2 protocol for a connection."""
+        # Imported lazily: the default listeners offer gRPC, but many nodes never see a gRPC client.
+        from relay.http2.connection import Http2Connection
+        from relay.http2.h2_tuning import Http2Options
+
         listener_context = self._listener_context
         given = listener_context.listener.grpc
         options = Http2Options(given.calls_max, given.headers_bytes_max, given.idle_frames_max, given.idle_timeout_s)

@@ -41,13 +41,9 @@ from relay.protocols.datagram.endpoint import DatagramEndpoint
 from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.http.server import HttpServer
-from relay.protocols.kcp.endpoint import KcpEndpoint
 from relay.protocols.listener_context import ListenerContext
-from relay.protocols.quic.endpoint import QuicEndpoint, certificate_of
-from relay.protocols.stun.port import StunEndpoint
 from relay.protocols.systemd import SystemdEndpoint
 from relay.protocols.tls import TlsContexts, context_of
-from relay.protocols.udp.endpoint import UdpEndpoint
 from relay.protocols.websocket import WebSocketAcceptor
 from relay.util.addresses import AddressCounter
 from relay.util.timer_wheel import TimerWheel
@@ -198,6 +194,8 @@ class ListenerService(Service):
         self.contexts: TlsContexts | None = None
         if listener.tls is not None:
             if listener.transport == "quic":
+                from relay.protocols.quic.endpoint import certificate_of
+
                 self.contexts = TlsContexts(listener.tls, reactor, certificate_of)
             else:
                 load = partial(context_of, protocols=listener.protocols)
@@ -327,7 +325,10 @@ class ListenerService(Service):
     def _endpoint(self) -> IStreamServerEndpoint:
         listener = self.listener_context.listener
         given = self._given(listener)
+        # Each datagram transport is imported only if a listener uses it.
         if listener.transport == "kcp":
+            from relay.protocols.kcp.endpoint import KcpEndpoint
+
             assert listener.kcp is not None
             datagrams: IStreamServerEndpoint = KcpEndpoint(
                 self._reactor, listener.kcp, listener.address, listener.reuse_port, given and given.dup()
@@ -338,12 +339,18 @@ class ListenerService(Service):
 
             return CableEndpoint(self._reactor, listener.address, listener.reuse_port, given and given.dup())
         if listener.transport == "udp":
+            from relay.protocols.udp.endpoint import UdpEndpoint
+
             return UdpEndpoint(
                 self._reactor, listener.udp, listener.address, listener.reuse_port, given and given.dup()
             )
         if listener.transport == "stun" and listener.address.startswith("udp:"):
+            from relay.protocols.stun.port import StunEndpoint
+
             return StunEndpoint(self._reactor, listener.address, listener.reuse_port)
         if listener.transport == "quic":
+            from relay.protocols.quic.endpoint import QuicEndpoint
+
             assert self.contexts is not None
             return QuicEndpoint(
                 self._reactor, listener.quic, self.contexts, listener.address, listener.reuse_port,

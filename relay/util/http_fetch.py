@@ -10,7 +10,6 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IConsumer, IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
-from twisted.web.http import PotentialDataLoss
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IBodyProducer, IResponse
 from zope.interface import implementer
@@ -147,8 +146,9 @@ class _Collector(Protocol):
                 self.done.callback(f"the answer has more than {self._bytes_max} bytes")
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        # Imported lazily: it adds a sixth to start-up time, and is already loaded by the time this runs.
+        # Imported lazily: they add a sixth to start-up time, and are already loaded by the time this runs.
         from twisted.web.client import ResponseDone
+        from twisted.web.http import PotentialDataLoss
 
         if self.done.called:
             return

@@ -3,8 +3,21 @@
 ``twistd`` imports this module just to list its commands and reactors, so it must not import uvloop or relay.
 """
 
+from typing import Any
+
 from twisted.application.reactors import Reactor
 from twisted.application.service import ServiceMaker
 
-relay = ServiceMaker("relay", "relay.tap", "Real-time messaging: users, channels, procedures.", "relay")
+
+class _RelayServiceMaker(ServiceMaker):
+    @property
+    def options(self) -> Any:
+        """The options class. twistd reads this only to run ``twistd relay``, just before relay is imported."""
+        from relay.node.process.garbage_collection import postpone_collections
+
+        postpone_collections()
+        return super().options
+
+
+relay = _RelayServiceMaker("relay", "relay.tap", "Real-time messaging: users, channels, procedures.", "relay")
 uv = Reactor("uv", "relay.reactor.uv", "uvloop, with its own transports for TCP, UNIX sockets and UDP")

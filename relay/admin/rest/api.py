@@ -17,7 +17,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
@@ -28,7 +28,6 @@ from relay.admin.auth import TICKET, ApiKeyAuthenticator, traced
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import whole
 from relay.admin.rest import problems
-from relay.admin.rest.openapi import document
 from relay.admin.schema.base import Operation, Reply
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.messages import CALL, PUBLISH
@@ -58,6 +57,18 @@ CODECS: Final = {
 Answering = Coroutine[Any, Any, Response]
 
 
+@cache
+def _openapi_handler() -> Handler:
+    """Build the OpenAPI document on first use, because it would add a tenth to the start-up time."""
+    from relay.admin.rest.openapi import document
+
+    return file(document(SHORT), "application/json", [])
+
+
+async def _serve_openapi(request: Request) -> Response:
+    return await _openapi_handler()(request)
+
+
 class RestApi:
     """Serves a node's admin operations over HTTP."""
 
@@ -68,7 +79,7 @@ class RestApi:
 
     def routes(self, openapi: bool = True) -> list[Route]:
         """Return the API's routes, for a ``Site``. ``openapi`` includes the OpenAPI document."""
-        found = [self._route("GET", "openapi.json", file(document(SHORT), "application/json", []))] if openapi else []
+        found = [self._route("GET", "openapi.json", _serve_openapi)] if openapi else []
         for operation in OPERATIONS.values():
             post = partial(self._from_body, operation, msgspec.json.Decoder(operation.request))
             found.append(self._route("POST", operation.name, post))

@@ -7,7 +7,6 @@ Error messages, environment overrides and the generated documentation use this m
 
 from __future__ import annotations
 
-import functools
 import math
 import re
 from typing import Final
@@ -29,13 +28,27 @@ If a required setting or a list entry has a pattern, at least one of these strin
 NAMES_LISTED_MAX: Final = 12
 """Maximum number of valid names to list when none is close to the misspelled one."""
 
+_structs: dict[type[msgspec.Struct], inspect.StructType] = {}
 
-@functools.cache
+
 def struct(cls: type[msgspec.Struct]) -> inspect.StructType:
     """Return the type information for a section class."""
-    found = inspect.type_info(cls)
-    assert isinstance(found, inspect.StructType)
-    return found
+    if cls not in _structs:
+        _remember(inspect.type_info(cls))
+    return _structs[cls]
+
+
+def _remember(shape: inspect.Type) -> None:
+    """Cache every section within ``shape``. Inspecting each again would evaluate all of its annotations again."""
+    for each in choices(shape):
+        if isinstance(each, inspect.StructType) and each.cls not in _structs:
+            _structs[each.cls] = each
+            for setting in each.fields:
+                _remember(setting.type)
+        elif isinstance(each, inspect.VarTupleType):
+            _remember(each.item_type)
+        elif isinstance(each, inspect.DictType):
+            _remember(each.value_type)
 
 
 def root() -> inspect.StructType:

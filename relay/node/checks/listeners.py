@@ -30,8 +30,6 @@ from relay.dialects.registry import (
 from relay.errors import BadName, ConfigError
 from relay.node.checks.common import errors_from
 from relay.node.endpoints import endpoint
-from relay.protocols.kcp.endpoint import cipher_for, options_of
-from relay.protocols.quic.endpoint import check_package
 from relay.protocols.tls import context_of
 from relay.util.extras import install_hint
 from relay.wire.names import check_name
@@ -256,6 +254,8 @@ def _carried(listener: Listener, path: str) -> Iterator[str]:
 
 
 def _kcp(listener: Listener, path: str) -> Iterator[str]:
+    from relay.protocols.kcp.endpoint import cipher_for, options_of
+
     if listener.secure is not None:
         yield f"{path}.secure: kcp has its own encryption; use kcp.cipher instead"
     if listener.kcp is None:
@@ -266,6 +266,8 @@ def _kcp(listener: Listener, path: str) -> Iterator[str]:
 
 
 def _quic(listener: Listener, path: str) -> Iterator[str]:
+    from relay.protocols.quic.endpoint import check_package
+
     yield from errors_from(f"{path}.transport", check_package)
     if listener.tls is None:
         yield f"{path}.tls: transport quic needs this section, with a certificate"

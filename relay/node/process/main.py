@@ -6,7 +6,6 @@ status.
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 import sys
@@ -31,6 +30,7 @@ from relay.node.embedded import RelayService
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.banner import banner
 from relay.node.process.fd_limit import raise_fd_limit
+from relay.node.process.garbage_collection import CollectionScheduler
 from relay.node.process.logs import LogWriter, observer
 from relay.node.process.malloc_trim import share_heaps
 from relay.node.process.privileges import DaemonStartupTerminal, hand_over, unreadable_certificates
@@ -48,19 +48,6 @@ GIVE_UP_S: Final = 5.0
 """How long a node that failed to start waits for its services to stop."""
 CONSOLE_LINK_S: Final = 3600.0
 """The lifetime of the single-use console sign-in link that is printed at start-up."""
-GC_THRESHOLDS: Final = (10_000, 2, 500)
-"""Keep collections of young objects short, and full collections rare. Each one pauses the node.
-
-A young collection scans at most 40,000 objects. A full one scans every session, and is only a safeguard: messages and
-closed sessions leave no reference cycles.
-"""
-
-
-def freeze_startup_objects() -> None:
-    """Freeze the objects created during start-up, so that the garbage collector never scans them again."""
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(*GC_THRESHOLDS)
 
 
 def _reject_external(config: Config) -> None:
@@ -208,7 +195,7 @@ class Node(RelayService):
             self._print_banner(self.parts)
         if self._reload_pending:
             self._reload()
-        freeze_startup_objects()
+        CollectionScheduler(self.reactor).start()
 
     def _print_banner(self, parts: NodeServices) -> None:
         output = sys.__stdout__  # twistd has redirected sys.stdout to the log

@@ -23,8 +23,8 @@ from relay.node.admin import AdminService
 from relay.node.assembly import service_classes
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.fd_limit import raise_fd_limit
+from relay.node.process.garbage_collection import CollectionScheduler
 from relay.node.process.logs import LogLevelFilter, LogWriter, observer
-from relay.node.process.main import freeze_startup_objects
 from relay.node.process.malloc_trim import share_heaps
 from relay.node.process.reactor import choose_reactor
 from relay.node.process.signals import exit_with_error
@@ -84,7 +84,7 @@ class WorkerProcess:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: self._reactor.callFromThread(self._drain))
         self.parts[SharedStateService].ready.addCallback(self._serve)
-        freeze_startup_objects()
+        CollectionScheduler(self._reactor).start()
 
     def _serve(self, _: None) -> None:
         self._ready = True

@@ -1,0 +1,57 @@
+"""Schedules Python's cycle collector, which pauses the node while it runs.
+
+A pause is proportional to the number of objects that are scanned, so young objects are collected in small batches and
+old ones almost never. Messages and closed sessions leave no reference cycles; reference counting frees them.
+
+This module is imported before the rest of relay, and must stay cheap to import.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from twisted.internet.interfaces import IReactorTime
+
+GC_THRESHOLDS: Final = (5_000, 1, 2_000)
+"""The number of new objects, of young collections and of middle collections that make the next collection due."""
+CHECK_S: Final = 0.1
+"""The interval between checks of the number of young objects."""
+STARTUP_THRESHOLD: Final = 1_000_000
+"""The number of new objects that starts a collection during start-up. A default node creates a fifth of that."""
+_NEVER: Final = 2**31 - 1
+
+
+def postpone_collections() -> None:
+    """Avoid collections during start-up. They would take a fifth of its time, and find almost no garbage."""
+    gc.set_threshold(STARTUP_THRESHOLD)
+
+
+class CollectionScheduler:
+    """Keeps the collector's pauses short in a process that the node owns."""
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._clock = clock
+        self._live_blocks = 0
+        """The number of allocated memory blocks after the last full collection."""
+
+    def start(self) -> None:
+        """Exempt the objects created during start-up from collection, and start the periodic checks."""
+        gc.freeze()
+        gc.set_threshold(*GC_THRESHOLDS[:2], _NEVER)
+        self._live_blocks = sys.getallocatedblocks()
+        self._clock.callLater(CHECK_S, self._check)
+
+    def _check(self) -> None:
+        self._clock.callLater(CHECK_S, self._check)
+        # Python counts allocations minus deallocations. While as many sessions close as open, that count stays near
+        # zero, and the objects of all new sessions pile up for one long collection.
+        if len(gc.get_objects(0)) > GC_THRESHOLDS[0]:
+            gc.collect(1)
+        # A full collection scans every session. It is a safeguard against cycles in application code, so it is only
+        # worth its pause if the heap has grown.
+        if gc.get_count()[2] >= GC_THRESHOLDS[2] and sys.getallocatedblocks() >= 2 * self._live_blocks:
+            gc.collect()
+            self._live_blocks = sys.getallocatedblocks()

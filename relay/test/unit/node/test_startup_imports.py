@@ -1,0 +1,40 @@
+"""Tests that a default node does not spend its start-up time on features that it does not use."""
+
+import json
+import subprocess
+import sys
+
+from twisted.trial.unittest import SynchronousTestCase
+
+PROGRAM = """
+import gc, json, sys
+from twisted.scripts.twistd import ServerOptions
+from relay.cli.main import cli
+
+twistd = ServerOptions()
+options = next(make for name, _, make, _ in twistd.subCommands if name == "relay")
+before = gc.get_stats()
+options = options()
+options.parseOptions([])
+
+from relay.tap import makeService
+
+makeService(options).listener("web")  # creates all services, but opens no port
+collections = sum(new["collections"] - old["collections"] for old, new in zip(before, gc.get_stats()))
+print(json.dumps({"modules": list(sys.modules), "collections": collections}))
+"""
+
+OPTIONAL = (
+    "aioquic", "autobahn", "confluent_kafka", "google.protobuf", "h2", "paho", "pika", "pycparser",
+    "twisted.web.client", "twisted.web.http", "relay.admin.grpc", "relay.admin.rest.openapi", "relay.client",
+    "relay.cluster.raft", "relay.protocols.kcp", "relay.protocols.quic", "relay.protocols.udp",
+)  # fmt: skip
+
+
+class StartupTests(SynchronousTestCase):
+    def test_default_node_does_no_optional_work(self):
+        """A default node imports no optional module, and runs no garbage collection while it imports the rest."""
+        found = json.loads(subprocess.check_output([sys.executable, "-c", PROGRAM], timeout=60))
+        self.assertIn("relay.protocols.listener", found["modules"])
+        self.assertEqual([name for name in OPTIONAL if name in found["modules"]], [])
+        self.assertLess(found["collections"], 20)
