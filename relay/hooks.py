@@ -9,7 +9,8 @@ The node waits for these hooks, which may be asynchronous and may raise to rejec
 
 The others are notifications, whose errors are only logged: ``after_message``, ``session_started``, ``session_lost``,
 ``session_resumed``, ``session_ended`` and ``tick``. ``tick`` runs once a second, or every ``tick_s`` seconds if the
-plugin has that attribute.
+plugin has that attribute. If a plugin has the attribute ``message_names``, its three message hooks run only for the
+publications, pushes and calls whose names match those patterns, and all other messages can stay on the fast path.
 
 Plugins run in order, and each receives the message returned by the previous one. No Deferred is created unless a hook
 actually suspends. If a hook raises a ``RelayError``, the client receives that error; any other exception becomes
@@ -31,7 +32,9 @@ from relay.errors import ConfigError, Refused, RelayError
 from relay.interfaces import INode, IPeer
 from relay.util.call_timing import CallTimer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS, run
+from relay.wire import kinds
 from relay.wire.message import Message
+from relay.wire.names import matches
 
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session
@@ -42,6 +45,7 @@ HOOKS: Final = (
 )  # fmt: skip
 AWAITED: Final = ("accept", "before_message", "before_subscribe", "before_publish")
 """The hooks whose result the node waits for. The others run in the background for as long as they need."""
+MESSAGE_HOOKS: Final = ("before_message", "before_publish", "after_message")
 # Maximum number of asynchronous notification hooks (such as session_ended) running at once.
 BACKGROUND_MAX: Final = 10_000
 
@@ -61,6 +65,10 @@ class PluginHook:
         self._awaited = awaited
         self._function = function
         self._operations = operations
+
+    def selects(self, kind: int, name: str) -> bool:
+        """Return whether this message hook runs for the messages with this kind and name."""
+        return True
 
     def __call__(self, *args: Any) -> Result | Deferred[Result]:
         """Call the hook and return its result, or a Deferred if the hook suspends."""
@@ -115,6 +123,25 @@ class PluginHook:
         return Refused(f"refused by {self.label.partition('.')[0]}")
 
 
+class ScopedHook(PluginHook):
+    """A message hook of a plugin that has ``message_names``. It ignores the messages that do not match."""
+
+    __slots__ = ("_patterns",)
+
+    def __init__(
+        self, label: str, function: Callable[..., Any], operations: CallTimer, awaited: bool, patterns: Iterable[str]
+    ) -> None:
+        super().__init__(label, function, operations, awaited)
+        self._patterns = tuple(patterns)
+
+    def selects(self, kind: int, name: str) -> bool:
+        return kind in (kinds.PUBLISH, kinds.PUSH, kinds.PULL) and any(matches(each, name) for each in self._patterns)
+
+    def __call__(self, *args: Any) -> Result | Deferred[Result]:
+        message = args[1]
+        return super().__call__(*args) if self.selects(message.kind, message.name) else None
+
+
 class Hooks:
     """The combined hooks of a node's plugins. Also starts and stops the plugins.
 
@@ -124,6 +151,8 @@ class Hooks:
         seconds: Time spent in each hook, by ``plugin.hook`` label, for the metrics.
         errors: Number of errors in each hook, by the same label.
     """
+
+    __slots__ = ("__dict__", "__weakref__", *MESSAGE_HOOKS)  # the fast path reads these slots
 
     def __init__(self, clock: IReactorTime, slow_operation_ms: int = 100, plugins: Iterable[Any] = ()) -> None:
         # Plugins are typed as Any because all their hooks are optional (see IRelayPlugin).
@@ -153,6 +182,16 @@ class Hooks:
         self.session_ended: Callable[[Session, str], None] | None = self._notifications(steps["session_ended"])
         self.tick: Callable[[float], None] | None = self._tick(
             self._steps("tick", [each for each in self._plugins if not hasattr(each, "tick_s")])
+        )
+        self._combined = {getattr(self, hook): steps[hook] for hook in MESSAGE_HOOKS}
+
+    def selects(self, kind: int, name: str) -> bool:
+        """Return whether any hook runs for the messages with this kind and name."""
+        hooks = (self.before_message, self.after_message, self.before_publish if kind == kinds.PUBLISH else None)
+        return any(
+            hook not in self._combined or any(step.selects(kind, name) for step in self._combined[hook])
+            for hook in hooks
+            if hook is not None
         )
 
     def follow(self, told: Callable[[str, tuple[Any, ...], object, float], None] | None) -> None:
@@ -203,12 +242,13 @@ class Hooks:
                 log.failure("the plugin {name} failed to stop", name=plugin.name)
 
     def _steps(self, hook: str, plugins: Iterable[Any]) -> list[PluginHook]:
-        found = ((plugin, getattr(plugin, hook, None)) for plugin in plugins)
-        return [
-            PluginHook(f"{plugin.name}.{hook}", function, self._operations, hook in AWAITED)
-            for plugin, function in found
-            if function is not None
-        ]
+        steps: list[PluginHook] = []
+        for plugin in plugins:
+            if (function := getattr(plugin, hook, None)) is not None:
+                arguments = f"{plugin.name}.{hook}", function, self._operations, hook in AWAITED
+                patterns = getattr(plugin, "message_names", None) if hook in MESSAGE_HOOKS else None
+                steps.append(PluginHook(*arguments) if patterns is None else ScopedHook(*arguments, patterns))
+        return steps
 
     @staticmethod
     def _checks(steps: list[PluginHook]) -> Callable[..., Awaitable[None] | None] | None:

@@ -25,7 +25,7 @@ from relay.config import ChannelRule, Config
 from relay.core.collaborators import HubCollaborators
 from relay.core.fastpath.extension import spread
 from relay.core.metrics import Metrics
-from relay.core.observers import MessageObservers
+from relay.core.observers import MessageObserver, MessageObservers
 from relay.core.sessions.outbox import (
     DISCONNECT,
     DROPPABLE,
@@ -113,6 +113,7 @@ class Hub:
         "metrics",
         "migrations",
         "observers",
+        "observing",
         "on_accepted",
         "on_delivered",
         "on_lifecycle_event",
@@ -125,6 +126,7 @@ class Hub:
         "rechecks",
         "remote_nodes",
         "rooms",
+        "sample_gap",
         "sessions",
         "shared",
         "topics",
@@ -159,6 +161,10 @@ class Hub:
         """Handlers for pushes to the server, by full ``$`` name. They may raise ``RelayError``."""
         self.local_unknown: ILocalProvider | None = None
         self.observers = MessageObservers(self)
+        self.observing: list[MessageObserver] = []
+        """The current observers. The fast path drops its cached routes whenever this list is replaced."""
+        self.sample_gap: int | None = None
+        """Counts publications, pushes and calls down to the next sampled one, at 1. None if none are sampled."""
         self.on_accepted: Accepted | None = None
         """Wraps the handling of each incoming message. It must call the handler that it is given."""
         self.wanted: Callable[[Message], bool] | None = None

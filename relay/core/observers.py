@@ -39,6 +39,15 @@ def within(traceparent: str, function: Callable[..., object], *args: object) -> 
 class MessageObserver:
     """Base class for observers. Each method is called just after the step that it is named for."""
 
+    def selects(self, kind: int, name: str) -> bool:
+        """Return whether the observer must see all messages with this kind and name.
+
+        Other messages may take the fast path, which calls no observer. It leaves to Python the messages that have a
+        ``traceparent``, those that ``Hub.sample_gap`` picks, and the replies to all calls that an observer has seen.
+        Call ``MessageObservers.changed`` when the result changes.
+        """
+        return True
+
     def wants(self, message: Message) -> bool:
         """Return whether the observer needs ``accepted`` to be called for ``message``.
 
@@ -82,8 +91,13 @@ class MessageObservers:
         self._set(tuple(each for each in self._all if each is not observer))
         self._hub.on_sent = tuple(callback for callback in self._hub.on_sent if callback != observer.sent)
 
+    def changed(self) -> None:
+        """Make the fast path ask the observers again which messages they select."""
+        self._hub.observing = list(self._all)
+
     def _set(self, observers: tuple[MessageObserver, ...]) -> None:
         hub, self._all = self._hub, observers
+        self.changed()
         hub.on_accepted = _accept_callback(observers)
         hub.wanted = observers[0].wants if len(observers) == 1 else None
         hub.on_stored = _all([each.stored for each in observers])

@@ -133,6 +133,9 @@ class IRelayPlugin(Interface):
         before_subscribe(session, name, options)      raise to reject the subscription
         before_publish(session, message) -> Message   may rewrite the publication
         tick(now_s)                                   called every second, or every tick_s (an attribute)
+
+    The attribute ``message_names``, a list of patterns, restricts ``before_message``, ``before_publish`` and
+    ``after_message`` to the publications, pushes and calls whose names match.
     """
 
     name: str = Attribute("Label in logs, metrics and errors.")

@@ -21,10 +21,11 @@ from twisted.plugin import getPlugins, pluginPackagePaths
 
 from relay import plugins as drop_ins
 from relay.config import Handlers
-from relay.errors import ConfigError
+from relay.errors import BadName, ConfigError
 from relay.hooks import HOOKS
 from relay.interfaces import IRelayPlugin
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.wire.names import check_pattern
 
 NAME_CHARACTERS_MAX: Final = 64
 TICK_S_MIN: Final = 0.001
@@ -94,6 +95,18 @@ def _named(reference: str) -> Any:
         raise ConfigError(f"handlers.plugins, {reference!r}: {type(error).__name__}: {error}") from error
 
 
+def _check_message_names(plugin: str, patterns: object) -> None:
+    if patterns is None:
+        return
+    if not isinstance(patterns, list | tuple | set | frozenset) or not all(isinstance(each, str) for each in patterns):
+        raise ConfigError(f"the plugin {plugin}: message_names must be a list such as ['chat.**'], not {patterns!r}")
+    for pattern in patterns:
+        try:
+            check_pattern(pattern)
+        except BadName as error:
+            raise ConfigError(f"the plugin {plugin}: message_names has the pattern {pattern!r}: {error}") from error
+
+
 def _check(plugin: Any) -> None:
     what = f"the plugin {type(plugin).__name__}"
     name = getattr(plugin, "name", None)
@@ -105,6 +118,7 @@ def _check(plugin: Any) -> None:
             f"the plugin {name}: tick_s must be the seconds between ticks, {TICK_S_MIN} to {TICK_S_MAX}, "
             f"not {tick_s!r}"
         )
+    _check_message_names(name, getattr(plugin, "message_names", None))
     for attribute in dir(plugin):
         if attribute.startswith(HOOK_PREFIXES) and attribute not in HOOKS:
             close = difflib.get_close_matches(attribute, HOOKS, 1)

@@ -28,6 +28,7 @@ from relay.core.observers import MessageObserver
 from relay.errors import LimitExceeded
 from relay.util.redaction import redact, redact_bytes
 from relay.wire import kinds
+from relay.wire.message import Message
 from relay.wire.names import matches
 from relay.wire.trace_context import read_parent
 
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.sessions.session import Session
     from relay.util.timer_wheel import TimerCall
-    from relay.wire.message import Message
 
 TIMEOUT_S: Final = 10.0
 """An unfinished trace is reported after this many seconds of inactivity."""
@@ -144,6 +144,10 @@ class TraceSubscriber:
             return False
         return self._names(message)
 
+    def selects(self, kind: int, name: str) -> bool:
+        """Return True if a message with this kind and name may match the filter, depending on its sender."""
+        return kind in KINDS and self._names(Message(kind, name))
+
     def belongs(self, realm: str, message: Message) -> bool:
         """Return True if this subscriber may need a message's local steps to complete another node's trace."""
         return realm == self._realm and self._names(message)
@@ -231,6 +235,7 @@ class MessageTracer(MessageObserver):
         self.check()
         self._subscribers.append(subscriber)
         if len(self._subscribers) > 1:
+            self._hub.observers.changed()
             return
         self._budget = self.config.traced_per_s_max
         self._timer = self._hub.wheel.after(TICK_S, self._tick)
@@ -242,6 +247,7 @@ class MessageTracer(MessageObserver):
             return
         self._subscribers.remove(subscriber)
         if self._subscribers:
+            self._hub.observers.changed()
             return
         self._hub.observers.remove(self)
         if self._timer is not None:
@@ -263,6 +269,9 @@ class MessageTracer(MessageObserver):
             self._finish(self._others.popleft())
 
     # --- MessageObserver callbacks -------------------------------------------------------------------------------
+
+    def selects(self, kind: int, name: str) -> bool:
+        return any(each.selects(kind, name) for each in self._subscribers)
 
     def accepted(self, session: Session, message: Message) -> None:
         if message.kind not in KINDS or (not session.id and message.kind in READS):

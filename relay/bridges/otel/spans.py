@@ -14,7 +14,6 @@ the messages without a trace, one in ``tracing.one_in`` starts one. Unsampled me
 
 from __future__ import annotations
 
-import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -95,8 +94,6 @@ class SpanRecorder(MessageObserver):
         self._second = 0
         """A tick counter, which unlike the wall clock cannot jump."""
         self._left = config.traced_per_s_max
-        self._gap = self._next_gap()
-        """The number of untraced messages to let pass before the next new trace is started."""
         self._open: dict[str, MessageSpan] = {}
         """The open spans, oldest first. The key is the ``traceparent`` that the span's message carries."""
         self._asked: dict[tuple[Session, int], str] = {}
@@ -108,6 +105,7 @@ class SpanRecorder(MessageObserver):
         """Start tracing. Call this after all local procedures have been registered."""
         hub = self._hub
         hub.observers.add(self)
+        hub.sample_gap = self._next_gap()
         for name, provider in hub.local.items():
             hub.local[name] = TracedProvider(name, provider, self)
         if hub.local_unknown is not None:
@@ -117,6 +115,7 @@ class SpanRecorder(MessageObserver):
         """Stop tracing and end all open spans."""
         hub = self._hub
         hub.observers.remove(self)
+        hub.sample_gap = None
         for name, provider in hub.local.items():
             if isinstance(provider, TracedProvider):
                 hub.local[name] = provider.provider
@@ -139,6 +138,9 @@ class SpanRecorder(MessageObserver):
 
     # --- MessageObserver ------------------------------------------------------------------------------------------
 
+    def selects(self, kind: int, name: str) -> bool:
+        return False
+
     def wants(self, message: Message) -> bool:
         if message.fields is not None and kinds.TRACEPARENT in message.fields:
             return True
@@ -158,7 +160,7 @@ class SpanRecorder(MessageObserver):
         if parent is None:
             if message.kind not in ROOTS or not self._begins():
                 return
-            self._gap = self._next_gap()
+            self._hub.sample_gap = self._next_gap()
         elif not parent.sampled:
             return
         if not self._take_budget():
@@ -252,18 +254,18 @@ class SpanRecorder(MessageObserver):
 
     def _begins(self) -> bool:
         """Return whether this untraced message should start a trace, counting down to the next one."""
-        if self._gap > 1:
-            self._gap -= 1
-            return False
-        return True
+        gap = self._hub.sample_gap
+        if gap is not None and gap > 1:
+            self._hub.sample_gap = gap - 1
+        return gap == 1
 
-    def _next_gap(self) -> float:
+    def _next_gap(self) -> int | None:
         """Choose how many messages to skip before the next trace.
 
         The number averages ``one_in``. It is random so that periodic traffic is sampled evenly.
         """
         one_in = self._config.one_in
-        return 1 + int(self._random() * (2 * one_in - 1)) if one_in else math.inf
+        return 1 + int(self._random() * (2 * one_in - 1)) if one_in else None
 
     def _take_budget(self) -> bool:
         """Spend one unit of this second's sampling budget. Return False if it is used up or export is paused."""

@@ -242,6 +242,9 @@ int count_arrived(struct run *run, const struct frame *first, size_t frames, siz
         count_in_row(AT(run->lane, FastPath, paths), BY_FAST_PATH, (int64_t)frames) < 0 ||
         charge(run, first, frames, body_bytes) < 0)
         return -1;
+    PyObject **gap = &AT(run->hub, Hub, sample_gap);
+    if (*gap != Py_None && first->kind != REPLY && increase(gap, -(int64_t)frames) < 0)
+        return -1;
     if (is_report_due(run, first->body.size + KEPT_OVERHEAD)) {
         PyObject *size = increase(&AT(session, Session, received), 1) < 0 ? NULL : PyLong_FromSize_t(first->body.size);
         const int failed = size == NULL ? -1 : done(CALL(count_bytes, session, size));

@@ -36,12 +36,14 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
 #define CLASSES(X)                                                                                                    \
     X(FastPath) X(CachedRoute) X(Connection) X(ConnectionRateLimiter) X(TokenBucket) X(Session) X(Identity) X(Hub)     \
     X(Metrics) X(Realm) X(Procedure) X(Registration) X(RoutedCall) X(BufferedPeer) X(Outbox) X(WriteThroughOutbox)     \
-    X(Message) X(Sender) X(EmptyResumeBuffer) X(RelayError)
+    X(Message) X(Sender) X(EmptyResumeBuffer) X(Hooks) X(RelayError)
 
 #define SLOTS(X)                                                                                                      \
     X(FastPath, hub) X(FastPath, config) X(FastPath, routes) X(FastPath, held) X(FastPath, storing)                    \
     X(FastPath, calls_max) X(FastPath, asked_bytes_max) X(FastPath, kept_bytes_max) X(FastPath, report_bytes)          \
     X(FastPath, forwarded_bytes_max) X(FastPath, paths)                                                                \
+    X(FastPath, inspectors) X(FastPath, replies_inspected) X(CachedRoute, inspected) X(Hub, observing)                 \
+    X(Hub, sample_gap) X(Hooks, before_message) X(Hooks, before_publish) X(Hooks, after_message)                       \
     X(CachedRoute, name) X(CachedRoute, allowed) X(CachedRoute, plain) X(CachedRoute, echo) X(CachedRoute, local)      \
     X(CachedRoute, direct) X(CachedRoute, durable)                                                                     \
     X(Connection, heard) X(Connection, state) X(Connection, _pace) X(Connection, session) X(Connection, peer)          \
@@ -65,7 +67,7 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
 /* The methods and attributes that are looked up by name. */
 #define NAMES(X)                                                                                                      \
     X(receive) X(encode) X(decode) X(decode_json) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch)  \
-    X(rest) X(answer) X(conclude) X(store) X(count_bytes) X(charge) X(before_message) X(after_message) X(push)         \
+    X(rest) X(answer) X(conclude) X(store) X(count_bytes) X(charge) X(push)                                            \
     X(is_elsewhere)
 
 struct shapes {

@@ -4,7 +4,7 @@
 
 #include <structmember.h>
 
-#define VERSION 6 /* must match VERSION in relay/core/fastpath/extension.py */
+#define VERSION 7 /* must match VERSION in relay/core/fastpath/extension.py */
 
 struct shapes shapes;
 

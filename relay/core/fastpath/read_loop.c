@@ -4,13 +4,23 @@
 
 #define SCRATCH_BYTES 4096 /* small reads are unmasked and decoded on the stack */
 
-/* Return 1 if the hook `name` is not set, 0 if it is, or -1 on error. */
-static int has_no(PyObject *hooks, PyObject *name)
+/* Return whether the cached routes are those of the current configuration, hooks and observers. */
+static bool is_current(PyObject *lane, PyObject *hub)
 {
-    PyObject *hook = hooks == NULL ? NULL : PyObject_GetAttr(hooks, name);
-    const int none = hook == NULL ? (hooks == NULL ? 0 : -1) : hook == Py_None;
-    Py_XDECREF(hook);
-    return none;
+    PyObject *hooks = AT(hub, Hub, hooks), *cached = AT(lane, FastPath, inspectors);
+    return AT(lane, FastPath, config) == AT(hub, Hub, config) && IS(hooks, Hooks) &&
+           is_exactly(cached, &PyTuple_Type) && PyTuple_GET_SIZE(cached) == 4 &&
+           PyTuple_GET_ITEM(cached, 0) == AT(hooks, Hooks, before_message) &&
+           PyTuple_GET_ITEM(cached, 1) == AT(hooks, Hooks, before_publish) &&
+           PyTuple_GET_ITEM(cached, 2) == AT(hooks, Hooks, after_message) &&
+           PyTuple_GET_ITEM(cached, 3) == AT(hub, Hub, observing);
+}
+
+/* Return whether the next message after those in the batch is the one that tracing samples. */
+static bool is_sampled(const struct run *run)
+{
+    PyObject *gap = AT(run->hub, Hub, sample_gap);
+    return gap != Py_None && count_of(gap) <= (int64_t)run->batch.count + 1;
 }
 
 /* Return 1 if the dict `table` does not contain `session`, 0 if it does, or -1 on error. */
@@ -37,24 +47,20 @@ int look(struct run *run)
     forget(run);
     run->looked = true;
     run->closed = FOR_HOOK;
-    if (AT(lane, FastPath, config) != AT(hub, Hub, config) && done(CALL(refresh, lane)) < 0)
+    if (!is_current(lane, hub) && done(CALL(refresh, lane)) < 0)
         return -1;
-    int open = has_no(AT(hub, Hub, hooks), shapes.before_message);
-    if (open > 0)
-        open = has_no(AT(hub, Hub, hooks), shapes.after_message);
-    if (open <= 0)
-        return open;
     PyObject *session = AT(connection, Connection, session), *on_sent = AT(hub, Hub, on_sent);
-    if (AT(hub, Hub, on_accepted) != Py_None || AT(hub, Hub, on_delivered) != Py_None ||
-        !is_exactly(on_sent, &PyTuple_Type) || PyTuple_GET_SIZE(on_sent))
-        return 0;
+    PyObject *observers = AT(hub, Hub, observing);
+    if (!is_exactly(on_sent, &PyTuple_Type) || !is_exactly(observers, &PyList_Type) ||
+        PyTuple_GET_SIZE(on_sent) != PyList_GET_SIZE(observers))
+        return 0; /* a callback that is not an observer's needs every reply */
     run->closed = FOR_STATE;
     if (count_of(AT(connection, Connection, state)) != OPEN || !IS(AT(hub, Hub, metrics), Metrics) ||
         !IS(session, Session) || AT(session, Session, ended) != Py_False || AT(session, Session, moving) != Py_None ||
         !IS(AT(session, Session, realm), Realm) || !IS(AT(session, Session, identity), Identity) ||
         !IS(AT(session, Session, sender), Sender))
         return 0;
-    open = lacks(AT(lane, FastPath, held), session);
+    const int open = lacks(AT(lane, FastPath, held), session);
     const int idle = open > 0 ? lacks(AT(lane, FastPath, storing), session) : 0;
     if (open <= 0 || idle < 0)
         return Py_MIN(open, idle);
@@ -97,9 +103,12 @@ enum outcome find_route(struct run *run, const struct frame *frame)
     return TAKEN;
 }
 
-/* Check that the session has permission to use `run->route`. `user` is the recipient of a push, otherwise "". */
+/* Check that the session has permission to use `run->route`, and that no hook or observer must see its frames. `user`
+ * is the recipient of a push, otherwise "". */
 enum outcome permitted(struct run *run, PyObject *user)
 {
+    if (AT(run->route, CachedRoute, inspected) != Py_False)
+        return leave(run, FOR_HOOK);
     PyObject *identity = AT(run->session, Session, identity);
     PyObject *permissions = IS(identity, Identity) ? AT(identity, Identity, permissions) : NULL;
     if (permissions == NULL || permissions == Py_None)
@@ -130,6 +139,8 @@ static enum outcome attempt(struct run *run, struct frame frame)
         return FAILED;
     if (run->session == NULL)
         return leave(run, run->closed);
+    if (kind == REPLY ? AT(run->lane, FastPath, replies_inspected) != Py_False : is_sampled(run))
+        return leave(run, FOR_HOOK);
     if (!read_fields(&frame, run->forwarded_bytes_max))
         return leave(run, FOR_OPTIONS);
     if (!within_rate(run, &frame))

@@ -5,9 +5,10 @@
                            └─ anything else ─▶ Connection.receive
 
 A ``CachedRoute`` holds only data that is derived from a name and the configuration. It also remembers the last
-permissions that allowed the route. Configuration and permissions are immutable and are replaced as a whole. Everything
-else is read when the frame arrives: sessions, registrations, subscribers, hooks, observers, rate limits, migrations and
-other nodes. Because routes do not cache their receivers, the core never has to invalidate them.
+permissions that allowed the route. Configuration and permissions are immutable and are replaced as a whole, as are
+hooks and the list of observers. Everything else is read when the frame arrives: sessions, registrations, subscribers,
+rate limits, migrations and other nodes. Because routes do not cache their receivers, the core never has to
+invalidate them.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from relay.core.sessions.connection import Connection
 from relay.core.sessions.outbox import BufferedPeer, Outbox, WriteThroughOutbox
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
 from relay.core.sessions.session import EmptyResumeBuffer, Session
+from relay.hooks import Hooks
 from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
 from relay.util.token_bucket import TokenBucket
 from relay.wire import kinds, names
@@ -58,11 +60,17 @@ _NOBODY: Final[dict[Session, None]] = {}
 _NO_FIELDS: Final = Message(kinds.PULL)
 
 
+def is_inspected(hub: Hub, kind: int, name: str) -> bool:
+    """Return whether a hook or an observer must see the messages with this kind and name."""
+    return hub.hooks.selects(kind, name) or any(each.selects(kind, name) for each in hub.observing)
+
+
 class CachedRoute:
     """The cached routing decision for one frame kind and name.
 
     Attributes:
         plain: Whether these frames may use the fast path.
+        inspected: Whether a hook or an observer must see the frames that this node's clients send.
         echo: Whether the sender also receives its own publications.
         durable: Whether publications must be stored before delivery.
         local: The in-process handler for the name, if any.
@@ -70,7 +78,9 @@ class CachedRoute:
         allowed: The last permissions that allowed all frames of this route.
     """
 
-    __slots__ = ("_may_be_registered", "action", "allowed", "direct", "durable", "echo", "local", "name", "plain")
+    __slots__ = (
+        "_may_be_registered", "action", "allowed", "direct", "durable", "echo", "inspected", "local", "name", "plain",
+    )  # fmt: skip
 
     def __init__(self, hub: Hub, kind: int, name: str, may_be_registered: Callable[[str], bool]) -> None:
         """Raises ``RelayError`` if clients cannot use ``name``."""
@@ -79,6 +89,7 @@ class CachedRoute:
         self.action = ACTIONS[kind]
         self._may_be_registered = may_be_registered
         self.allowed: Permissions | None = None
+        self.inspected = is_inspected(hub, kind, name)
         self.echo = kind != kinds.PUBLISH or rule.echo
         self.durable = kind == kinds.PUBLISH and publish_batch.is_plain(rule)
         if kind == kinds.PUBLISH:
@@ -115,11 +126,13 @@ class FastPath:
 
     Attributes:
         paths: The number of calls, replies, pushes and publications that the C code has seen, for each of ``PATHS``.
+        inspectors: The three message hooks and the observers for which the routes were cached.
+        replies_inspected: Whether one of them must see all replies.
     """
 
     __slots__ = (
-        "_router", "asked_bytes_max", "calls_max", "config", "forwarded_bytes_max", "held", "hub", "kept_bytes_max",
-        "paths", "report_bytes", "routes", "storing",
+        "_router", "asked_bytes_max", "calls_max", "config", "forwarded_bytes_max", "held", "hub", "inspectors",
+        "kept_bytes_max", "paths", "replies_inspected", "report_bytes", "routes", "storing",
     )  # fmt: skip
 
     decode = staticmethod(decode_frame)
@@ -134,8 +147,11 @@ class FastPath:
         self.refresh()
 
     def refresh(self) -> None:
-        """Drop the cached routes and reread the limits after a configuration change."""
-        config = self.config = self.hub.config
+        """Drop the cached routes and reread the limits after the configuration, hooks or observers changed."""
+        hub = self.hub
+        config = self.config = hub.config
+        self.inspectors = hub.hooks.before_message, hub.hooks.before_publish, hub.hooks.after_message, hub.observing
+        self.replies_inspected = is_inspected(hub, kinds.REPLY, "")
         self.routes: dict[bytes, CachedRoute] = {}
         self.calls_max = config.limits.pending_pulls_max
         self.asked_bytes_max = config.limits.pending_bytes_max
@@ -160,10 +176,10 @@ class FastPath:
     def members(self, session: Session, route: CachedRoute) -> Iterable[Session] | None:
         """Return the receivers of a publication.
 
-        Returns None if Python must handle the publication because of hooks, filters or shared subscriptions.
+        Returns None if Python must handle the publication because of filters or shared subscriptions.
         """
         hub, realm = self.hub, session.realm
-        if hub.grouped or hub.hooks.before_publish is not None:
+        if hub.grouped:
             return None
         if realm.selective:
             sources = (realm.channels.get(route.name), *realm.patterns.match(route.name))
@@ -265,6 +281,6 @@ if extension.prepare is not None:
         for each in (
             FastPath, CachedRoute, Connection, ConnectionRateLimiter, TokenBucket, Session, Identity, Hub, Metrics,
             Realm, Procedure, Registration, RoutedCall, BufferedPeer, Outbox, WriteThroughOutbox, Message, Sender,
-            EmptyResumeBuffer, errors.RelayError,
+            EmptyResumeBuffer, Hooks, errors.RelayError,
         )
     })  # fmt: skip

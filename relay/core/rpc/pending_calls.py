@@ -240,6 +240,12 @@ class RoutedCall(PendingCall):
         return peer is not None and peer.machine is not None and peer.machine.answers_cancel
 
 
+class ObservedCall(RoutedCall):
+    """A call that observers have seen. The fast path does not know this class, so they also see the reply."""
+
+    __slots__ = ()
+
+
 class NodeCall(RoutedCall):
     """A call from code in this node to a client. The reply fires ``deferred``; cancelling it cancels the call."""
 

@@ -18,7 +18,7 @@ from relay.core.authorization import authorize
 from relay.core.internode.outbound import NOBODY_THERE, targets
 from relay.core.realm import Procedure, Registration, key_of
 from relay.core.rpc.load_balancing import BOUND, POLICIES, check_policy, choose, narrowed, present, share
-from relay.core.rpc.pending_calls import ASKED_FLAGS, HandlerCall, PendingCall, RoutedCall, check_able
+from relay.core.rpc.pending_calls import ASKED_FLAGS, HandlerCall, ObservedCall, PendingCall, RoutedCall, check_able
 from relay.core.rpc.remote_calls import RemoteCallRouter
 from relay.core.rpc.sticky_routes import StickyRoutes
 from relay.core.rpc.system_access import check_provider
@@ -243,7 +243,8 @@ class ProcedureRouter:
             asked = self._hub.fit(asked, provider)
         if flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
             check_able(provider, asked)
-        pending = RoutedCall(self._hub, session, message.seq, provider, registration)
+        call = RoutedCall if self._hub.on_accepted is None else ObservedCall
+        pending = call(self._hub, session, message.seq, provider, registration)
         if flags & kinds.MORE:
             pending.open = message.name
         elif (

@@ -1,0 +1,111 @@
+"""Tests that hooks and tracing take only the messages that they apply to off the C fast path."""
+
+from __future__ import annotations
+
+import msgspec
+
+from relay import errors
+from relay.admin.dispatcher import Caller
+from relay.admin.monitoring.message_trace import MessageTracer, TraceSubscriber
+from relay.admin.schema.traces import Follow
+from relay.config.api import Api
+from relay.core.observers import MessageObserver
+from relay.node.plugins import _check
+from relay.test.unit.core.test_fastpath import ALL, PUBLISH, PUSH, LaneCase
+from relay.wire import kinds
+
+
+class Censor:
+    name = "censor"
+
+    def __init__(self, message_names):
+        self.message_names = message_names
+        self.seen = []
+
+    def before_message(self, session, message):
+        self.seen.append(message.name)
+        return msgspec.structs.replace(message, body=b"***")
+
+
+class ScopedHookTests(LaneCase):
+    def add(self, *patterns):
+        plugins = [Censor(patterns) for _ in self.twins.sides]
+        for side, plugin in zip(self.twins.sides, plugins, strict=True):
+            side.core.hooks.add(plugin)
+        return plugins
+
+    def test_only_matching_messages_reach_the_hook(self):
+        self.assertEqual(self.long_ways(), set())  # so that the routes are cached
+        self.bob.take()
+        plugins = self.add("room", "own.*")
+        self.assertEqual(self.long_ways(), {"publish", "handler"})
+        self.assertEqual([each.body for each in self.bob.got], [b"1", b"hi", b"***"])
+        self.assertEqual(self.bob.send(*self.answers(self.bob)), 0)
+        self.assertEqual([each.seen for each in plugins], [["own.echo", "room"]] * 2)
+
+    def test_plugin_without_patterns_still_sees_everything(self):
+        self.add("other")
+        self.twins.both(lambda side: side.core.hooks.add(Censor(None)))
+        self.assertEqual(self.long_ways(), ALL)
+        self.assertEqual(self.bob.send(*self.answers(self.bob)), 1)
+
+    def test_invalid_patterns_are_rejected_at_start(self):
+        for patterns in ("chat.**", [1], ["a.**.b"]):
+            error = self.assertRaises(errors.ConfigError, _check, Censor(patterns))
+            self.assertIn("message_names", str(error))
+
+
+class LiveTraceTests(LaneCase):
+    def follow(self, tracer, **request):
+        side = self.twins.sides[0]
+        caller = Caller(who="test")
+        subscriber = TraceSubscriber(Follow(**request), caller, side.core.hub)
+        tracer.add_subscriber(subscriber)
+        return subscriber
+
+    def test_only_traced_names_leave_the_fast_path(self):
+        self.meet(alone=True)
+        tracer = MessageTracer(self.twins.sides[0].core.hub, Api(), lambda: 0.0)
+        self.follow(tracer, channel="other")
+        self.assertEqual(self.long_ways(), set())
+        self.bob.take()
+        room, add = self.follow(tracer, channel="room"), self.follow(tracer, procedure="add")
+        self.assertEqual(self.long_ways(), {"publish", "pull"})
+        self.assertEqual(self.bob.send(*self.answers(self.bob)), 1)
+        self.assertEqual([[trace.steps[-1].step for trace in each.traces] for each in (room, add)],
+                         [["delivered"], ["answered"]])
+        tracer.remove_subscriber(room)
+        self.assertEqual(self.long_ways(), {"pull"})
+
+
+class Sampler(MessageObserver):
+    """Records every fifth message."""
+
+    def __init__(self, hub):
+        self.hub = hub
+        self.sampled = []
+        hub.sample_gap = 5
+        hub.observers.add(self)
+
+    def selects(self, kind, name):
+        return False
+
+    def accepted(self, session, message):
+        if message.kind != kinds.REPLY:
+            if self.hub.sample_gap == 1:
+                self.sampled.append(message.body)
+            self.hub.sample_gap = self.hub.sample_gap - 1 or 5
+
+
+class SamplingTests(LaneCase):
+    def test_both_paths_sample_the_same_messages(self):
+        samplers = [Sampler(side.core.hub) for side in self.twins.sides]
+        messages = [msgspec.structs.replace((PUBLISH, PUSH)[n // 7 % 2], body=b"%d" % n) for n in range(1, 23)]
+        self.assertEqual(self.ann.send(*messages), 4)
+        self.assertEqual([each.sampled for each in samplers], [[b"5", b"10", b"15", b"20"]] * 2)
+
+    def test_reply_to_a_sampled_call_is_observed(self):
+        self.meet(alone=True)
+        Sampler(self.twins.sides[0].core.hub)
+        self.assertEqual(self.ann.send(*(self.pull() for _ in range(9))), 1)
+        self.assertEqual(self.bob.send(*self.answers(self.bob)), 1)
