@@ -138,12 +138,12 @@ class Method:
 
     __slots__ = ("arguments", "function", "label", "stream", "takes_context", "where")
 
-    def __init__(self, found: RouteSpec) -> None:
+    def __init__(self, found: RouteSpec, built_in: bool = False) -> None:
         self.label = found.names[0] or "**"
         self.where = found.where
         self.function = found.function
         self.stream = found.stream
-        self.arguments = ArgumentDecoder(found.function, Context, found.where)
+        self.arguments = ArgumentDecoder(found.function, Context, found.where, built_in)
         self.takes_context = bool(self.arguments.context)
 
 
@@ -251,10 +251,11 @@ class Application:
         """Register ``function`` as the built-in procedure ``name``. It needs an access check in ``Hub.guards``."""
         where = f"{function.__module__}.{function.__qualname__}"
         stream = isasyncgenfunction(function)
-        self._put(RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=where))
+        found = RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=where)
+        self._put(found, built_in=True)
 
-    def _put(self, found: RouteSpec) -> None:
-        method = Method(found)
+    def _put(self, found: RouteSpec, built_in: bool = False) -> None:
+        method = Method(found, built_in)
         table = self._unknown if found.unknown else self._routes
         for name in found.names:
             there = table.get(name) or table.setdefault(name, Route(self, name))

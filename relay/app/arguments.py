@@ -17,6 +17,7 @@ from __future__ import annotations
 import inspect
 import typing
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -44,6 +45,7 @@ class ArgumentDecoder:
     Args:
         function: The handler, as a bound method.
         where: The handler's name, for error messages.
+        built_in: Whether the handler is relay's own. Its type is then inspected on first use, not at start-up.
 
     Raises:
         ConfigError: The handler's signature is not supported.
@@ -51,7 +53,7 @@ class ArgumentDecoder:
 
     __slots__ = ("_alone", "_default", "_json", "_msgpack", "_several", "_type", "_whole", "bare", "context")
 
-    def __init__(self, function: Callable[..., Any], context_type: type, where: str) -> None:
+    def __init__(self, function: Callable[..., Any], context_type: type, where: str, built_in: bool = False) -> None:
         self.context = ""
         """The name of the parameter that receives the context, or "" if there is none."""
         self._whole = ""
@@ -72,9 +74,13 @@ class ArgumentDecoder:
         # For the fast paths in ``call``: _alone means a single positional parameter; bare means it needs no decoding.
         self._alone = bool(self._whole) and not self.context and _by_position(function)
         self.bare = self._alone and self._type is bytes and self._default is inspect.Parameter.empty
+        self._json: Callable[[bytes], Any] = partial(msgspec.json.decode, type=self._type)
+        self._msgpack: Callable[[bytes], Any] = partial(msgspec.msgpack.decode, type=self._type)
+        if built_in:
+            return
         try:
-            self._json = msgspec.json.Decoder(self._type)
-            self._msgpack = msgspec.msgpack.Decoder(self._type)
+            self._json = msgspec.json.Decoder(self._type).decode
+            self._msgpack = msgspec.msgpack.Decoder(self._type).decode
         except TypeError as error:
             raise ConfigError(f"{where}: {error}") from None
 
@@ -128,13 +134,13 @@ class ArgumentDecoder:
     def _decode(self, body: bytes, codec: int) -> Any:
         try:
             if not body:
-                return self._json.decode(b"{}")
+                return self._json(b"{}")
             if codec == kinds.JSON:
-                return self._json.decode(body)
+                return self._json(body)
             if codec == kinds.MSGPACK:
-                return self._msgpack.decode(body)
+                return self._msgpack(body)
             if codec == kinds.WAMP:
-                return self._json.decode(self._from_wamp(body))
+                return self._json(self._from_wamp(body))
         except _DECODE_ERRORS as error:
             raise BadBody(f"the body does not fit the handler: {error}") from None
         if self._several:

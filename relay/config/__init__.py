@@ -6,6 +6,9 @@ servers.
 
 Checks across settings are in ``relay.node.checks.config``. ``docs/reference/configuration.md`` and the JSON Schema are
 generated from the structs.
+
+The modules of this package do not use ``from __future__ import annotations``. msgspec would compile and evaluate each
+setting's annotation several times, which adds a tenth to a node's start-up time.
 """
 
 from relay.config.api import Api

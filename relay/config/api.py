@@ -1,7 +1,5 @@
 """Settings for the HTTP API: API keys, roles and limits."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for authentication and permissions: the ``auth`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for external message brokers: the ``bridges`` and ``bus`` sections."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Settings for the Cable protocol: a listener's ``cable`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for the Centrifuge protocol: a listener's ``centrifuge`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal, get_args
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for running several nodes together: the ``cluster`` section and its subsections."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for peer-to-peer connections between clients, and for TURN: the ``direct`` section."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from ipaddress import IPv4Address, ip_address, ip_network

@@ -1,7 +1,5 @@
 """Settings for the "due" game server framework: a listener's ``due`` section, and ``due_cluster``."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

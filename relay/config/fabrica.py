@@ -1,7 +1,5 @@
 """Settings for Fabrica Net and Janus clients: a listener's ``fabrica`` and ``janus`` sections."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

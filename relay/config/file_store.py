@@ -1,7 +1,5 @@
 """Settings for stored files: the ``files`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

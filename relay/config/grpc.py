@@ -1,7 +1,5 @@
 """Settings for gRPC: a listener's ``grpc`` section."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from typing import Annotated, Final
 

@@ -1,7 +1,5 @@
 """Settings for channel history: retention for each channel rule, and the node's recovery limits."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

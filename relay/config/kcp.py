@@ -1,7 +1,5 @@
 """Settings for the KCP transport: a listener's ``kcp`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for last values (retained messages): the ``last_values`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Resource limits, and the policy for clients that read too slowly: the ``limits`` and ``slow`` sections."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

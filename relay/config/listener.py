@@ -1,7 +1,5 @@
 """Settings of a listener: its address, transport and protocols, and the subsections for HTTP and WebSocket."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for a mesh of nodes that discover each other: the ``mesh`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

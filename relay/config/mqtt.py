@@ -1,7 +1,5 @@
 """Settings for MQTT: a listener's ``mqtt`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from msgspec import Meta

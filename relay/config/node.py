@@ -3,8 +3,6 @@
 A listener's subsections are defined in ``relay.config.listener`` and re-exported here for compatibility.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

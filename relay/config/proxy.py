@@ -1,7 +1,5 @@
 """Settings for the reverse proxy: its routes, backend pools, limits and driver."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

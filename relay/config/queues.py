@@ -1,7 +1,5 @@
 """Settings for work queues: the ``queues``, ``pushes`` and ``queue_limits`` sections."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for the QUIC transport: a listener's ``quic`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

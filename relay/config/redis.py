@@ -1,7 +1,5 @@
 """Settings for a Redis server or cluster that nodes share: the ``redis`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

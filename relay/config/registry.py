@@ -1,7 +1,5 @@
 """Settings for service discovery (etcd, Consul, ZooKeeper or Kubernetes): the ``registry`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for recurring (cron) jobs: the ``schedules`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for persistent sessions: the ``stored_sessions`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for the message store: the ``store`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Settings for the Teleport (erpc) protocol: a listener's ``teleport`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

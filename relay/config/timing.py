@@ -1,7 +1,5 @@
 """Settings for heartbeats, timeouts, session resumption and shutdown: the ``timing`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

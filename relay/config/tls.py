@@ -1,7 +1,5 @@
 """Settings for TLS: a listener's ``tls`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

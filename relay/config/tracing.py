@@ -1,7 +1,5 @@
 """Settings for OpenTelemetry tracing: the ``tracing`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

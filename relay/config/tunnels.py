@@ -1,7 +1,5 @@
 """Settings for tunnels, including their ports and per-user quotas: the ``tunnels`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

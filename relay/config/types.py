@@ -4,8 +4,6 @@ Setting names include their unit: ``_s`` for seconds, ``_ms`` for milliseconds, 
 rates. ``_max`` and ``_min`` mark limits. A number without a unit is a count.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """Settings for the UDP transport: a listener's ``udp`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

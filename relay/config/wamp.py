@@ -1,7 +1,5 @@
 """Settings for WAMP: a listener's ``wamp`` section."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

@@ -81,7 +81,7 @@ class RestApi:
         """Return the API's routes, for a ``Site``. ``openapi`` includes the OpenAPI document."""
         found = [self._route("GET", "openapi.json", _serve_openapi)] if openapi else []
         for operation in OPERATIONS.values():
-            post = partial(self._from_body, operation, msgspec.json.Decoder(operation.request))
+            post = partial(self._from_body, operation)
             found.append(self._route("POST", operation.name, post))
             if operation.reads:
                 found.append(self._route("GET", operation.name, partial(self._from_query, operation)))
@@ -97,13 +97,11 @@ class RestApi:
 
     # --- route handlers ------------------------------------------------------------------------------------------
 
-    def _from_body(
-        self, operation: Operation[Any, Any], decoder: msgspec.json.Decoder[Any], request: Request
-    ) -> Answering:
+    def _from_body(self, operation: Operation[Any, Any], request: Request) -> Answering:
         """Handle a POST whose body is the encoded request."""
         if request.media_type in MSGPACK:
             return self._answer(operation, request, partial(msgspec.msgpack.decode, type=operation.request), True)
-        return self._answer(operation, request, lambda data: _read(decoder, data or b"{}"))
+        return self._answer(operation, request, lambda data: _read(operation.request, data or b"{}"))
 
     def _from_query(self, operation: Operation[Any, Any], request: Request) -> Answering:
         """Handle a GET whose query string holds the request."""
@@ -194,14 +192,14 @@ async def _events(replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[Server
         yield ServerSentEvent(msgspec.json.encode(problem).decode(), name="error")
 
 
-def _read(decoder: msgspec.json.Decoder[Any], data: bytes) -> Any:
+def _read(request_type: type[msgspec.Struct], data: bytes) -> Any:
     """Decode a JSON request, accepting 5.0 for an integer because some languages write it that way."""
     try:
-        return decoder.decode(data)
+        return msgspec.json.decode(data, type=request_type)
     except msgspec.ValidationError as error:
         if not str(error).startswith("Expected `int") or "got `float`" not in str(error):
             raise
-        return msgspec.convert(whole(msgspec.json.decode(data)), decoder.type)
+        return msgspec.convert(whole(msgspec.json.decode(data)), request_type)
 
 
 def _parameters(query: str, request_type: type[msgspec.Struct]) -> dict[str, str]:
