@@ -82,7 +82,7 @@ class WebSocketPeer(Peer):
 class WebSocket(StreamProtocol):
     """An established WebSocket connection. ``opcode`` is the expected message type, TEXT or BINARY."""
 
-    __slots__ = ("machine", "opcode")
+    __slots__ = ("_partial", "_wanted", "machine", "opcode")
 
     peer: WebSocketPeer
     laned = (WebSocketBinary, WebSocketJson)
@@ -98,6 +98,9 @@ class WebSocket(StreamProtocol):
         super().__init__(listener_context, peer, dialect)
         self.opcode = opcode
         self.machine = machine
+        self._partial: bytearray | None = None
+        """The start of a frame that is left for the fast path, which needs it in one piece."""
+        self._wanted = 0
 
     def dataReceived(self, data: bytes) -> None:
         """Decode WebSocket frames and pass their messages to the core."""
@@ -107,6 +110,11 @@ class WebSocket(StreamProtocol):
             return
         machine = self.machine
         try:
+            if self._partial is not None:
+                if len(self._partial) + len(data) < self._wanted:
+                    self._partial += data
+                    return
+                data, self._partial = b"".join((self._partial, data)), None
             if self.lane is not None and (owed := machine.owed()) >= 0:
                 if owed:
                     self.take(machine.receive(data[:owed]))
@@ -119,6 +127,10 @@ class WebSocket(StreamProtocol):
                     if at == len(data) or peer.ended:
                         return
                     data = data[at:]
+                    self._wanted = websocket.whole_size(data)
+                    if data[0] == 0x80 | self.opcode and len(data) < self._wanted <= most:
+                        self._partial = bytearray(data)
+                        return
             if machine.failed is None:
                 self.take(machine.receive(data))
             if machine.failed is not None:

@@ -1,4 +1,4 @@
-"""Loads the optional C implementations of binary and WebSocket framing. Everything also works without them.
+"""Loads the optional C implementations of binary, WebSocket and TLS framing. Everything also works without them.
 
 ``relay/wire/_plain.c`` documents the functions. Each is None if the extension was not built (there was no C compiler at
 installation), belongs to another version of relay, or is disabled by the ``RELAY_PURE`` environment variable.
@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from relay.wire.message import Fields, Message
 
-VERSION: Final = 3
+VERSION: Final = 4
 """The required extension version. A stale build from older source is ignored."""
 
 # Framing modes for ``frame``: a length prefix, no prefix, or the header of an unmasked binary WebSocket message.
@@ -41,3 +41,5 @@ take: Take | None = _module and _module.take
 frame: Frame | None = _module and _module.frame
 mask: Callable[[bytes, bytes], bytes | None] | None = _module and _module.mask
 messages: Callable[[bytes, int, int, list[tuple[int, bytes]]], int] | None = _module and _module.messages
+decrypt: Callable[[bytes, bytes], tuple[bytes, int]] = _module and _module.decrypt
+encrypt: Callable[[bytes, bytes], tuple[bytes, int]] = _module and _module.encrypt

@@ -112,6 +112,17 @@ def close_of(payload: bytes) -> tuple[int, str]:
 # --- frames in ----------------------------------------------------------------------------------------------------
 
 
+def whole_size(data: bytes | bytearray) -> int:
+    """Return the size of the masked frame that ``data`` starts with, or a lower bound if its header is incomplete."""
+    if len(data) < 2:
+        return 2
+    length = data[1] & 0x7F
+    if length <= CONTROL_BYTES_MAX:
+        return 6 + length
+    end = 4 if length == 126 else 10
+    return end if len(data) < end else end + 4 + int.from_bytes(data[2:end])
+
+
 class WebSocketMachine:
     """Incrementally parses the WebSocket frames that a peer sends.
 

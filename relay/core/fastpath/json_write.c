@@ -100,9 +100,11 @@ PyObject *join_json(const struct batch *batch, PyObject *sender)
                 ESCAPE_BYTES_MAX * (batch->first.name.size + entry->fields.size) +
                 (entry->codec == TEXT ? ESCAPE_BYTES_MAX : 1) * entry->body.size;
     }
-    unsigned char small[4096], *begin = most <= sizeof small ? small : PyMem_Malloc(most), *at = begin;
-    if (begin == NULL)
-        return PyErr_NoMemory();
+    unsigned char small[4096];
+    PyObject *joined = NULL;
+    if (most > sizeof small && (joined = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)most)) == NULL)
+        return NULL;
+    unsigned char *const begin = joined == NULL ? small : (unsigned char *)PyBytes_AS_STRING(joined), *at = begin;
     *begin = 0; /* the compiler cannot know that a batch is never empty */
     for (const struct entry *entry = batch->entries; entry < end; entry++) {
         /* The size of the prefix depends on that of the message. Assume the usual one, and move the others. */
@@ -115,8 +117,7 @@ PyObject *join_json(const struct batch *batch, PyObject *sender)
         *at = WHOLE_TEXT;
         at = payload + size;
     }
-    PyObject *joined = PyBytes_FromStringAndSize((const char *)begin, at - begin);
-    if (begin != small)
-        PyMem_Free(begin);
-    return joined;
+    if (joined == NULL)
+        return PyBytes_FromStringAndSize((const char *)begin, at - begin);
+    return _PyBytes_Resize(&joined, at - begin) < 0 ? NULL : joined;
 }

@@ -32,7 +32,7 @@ from relay.node.process.banner import banner
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.garbage_collection import CollectionScheduler
 from relay.node.process.logs import LogWriter, observer
-from relay.node.process.malloc_trim import share_heaps
+from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.privileges import DaemonStartupTerminal, hand_over, unreadable_certificates
 from relay.node.process.signals import Signals, exit_with_error
 from relay.node.service import NodeServices
@@ -111,7 +111,7 @@ class Node(RelayService):
         """Create the services and open the ports, before twistd drops root privileges."""
         globalLogPublisher.addObserver(cast(ILogObserver, self.observe_log))
         make_steady(self.reactor)
-        share_heaps()
+        tune_malloc()
         shorten_switch_interval()
         raise_fd_limit(self.config.limits.connections_max if self.path is not None else 0)
         add_config_directory_to_path(self.path)

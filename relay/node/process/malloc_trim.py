@@ -18,6 +18,14 @@ HEAPS: Final = 2
 
 Two are enough, because the node's threads mostly wait for the disk or the GIL.
 """
+MAPPED_BYTES_MIN: Final = 4 << 20
+SPARE_BYTES_MAX: Final = 8 << 20
+"""The free space that glibc keeps at the top of a heap between trims.
+
+With the default, a stream of large messages returns its pages and faults them in again on every reactor iteration.
+"""
+M_TRIM_THRESHOLD: Final = -1
+M_MMAP_THRESHOLD: Final = -3
 M_ARENA_MAX: Final = -8
 PAUSE_S: Final = 10.0
 """The minimum interval between trims, each of which walks all free blocks."""
@@ -31,14 +39,21 @@ The heap is trimmed this often even if the process has not grown, because its si
 """
 
 
-def share_heaps() -> None:
-    """Make threads that start from now on share at most ``HEAPS`` arenas.
+def tune_malloc() -> None:
+    """Make threads that start from now on share at most ``HEAPS`` arenas, and set glibc's thresholds.
 
     Fewer arenas retain less memory, because trimming cannot shrink the top of a thread's arena.
     """
     library = ctypes.CDLL(None)
-    if hasattr(library, "malloc_trim") and "MALLOC_ARENA_MAX" not in os.environ:
-        library.mallopt(M_ARENA_MAX, HEAPS)
+    if not hasattr(library, "malloc_trim"):
+        return
+    for variable, parameter, value in (
+        ("MALLOC_ARENA_MAX", M_ARENA_MAX, HEAPS),
+        ("MALLOC_MMAP_THRESHOLD_", M_MMAP_THRESHOLD, MAPPED_BYTES_MIN),
+        ("MALLOC_TRIM_THRESHOLD_", M_TRIM_THRESHOLD, SPARE_BYTES_MAX),
+    ):
+        if variable not in os.environ:
+            library.mallopt(parameter, value)
 
 
 def trimmer() -> Callable[[], object]:

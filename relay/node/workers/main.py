@@ -25,7 +25,7 @@ from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.garbage_collection import CollectionScheduler
 from relay.node.process.logs import LogLevelFilter, LogWriter, observer
-from relay.node.process.malloc_trim import share_heaps
+from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.reactor import choose_reactor
 from relay.node.process.signals import exit_with_error
 from relay.node.service import TICK_S, NodeServices
@@ -160,7 +160,7 @@ def main() -> None:
     globalLogBeginner.beginLoggingTo([writer])
     make_steady(reactor)
     raise_fd_limit(0)
-    share_heaps()
+    tune_malloc()
     shorten_switch_interval()
     add_config_directory_to_path(note.path)
     place = WorkerIdentity(

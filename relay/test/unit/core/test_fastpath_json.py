@@ -87,6 +87,20 @@ class JsonTests(BrowserCase):
             self.assertEqual(self.ann.send(Message(kinds.PUBLISH, "room", b"1" * size, kinds.TEXT)), 0)
             self.bob.send(Message(kinds.PONG, fields={kinds.RECEIVED: self.bob.received}))
 
+    def test_message_split_between_reads_takes_fast_path(self):
+        for size, steps in ((5, (1, 2, 30)), (200, (1, 3, 101)), (70_000, (16_384,))):
+            for step in steps:
+                self.meet()
+                data = self.ann.written(*[Message(kinds.PUBLISH, "room", b"1" * size, kinds.TEXT)] * 3)
+                self.ann.feed(data, step)
+                self.twins.agree()
+                self.assertEqual((self.paths(), len(self.bob.take())), ({"fast": 3}, 3))
+
+    def test_oversized_message_is_rejected_at_its_header(self):
+        self.ann.feed(self.ann.framed(b"1" * (2 * self.twins.config.limits.frame_bytes_max))[:14], 1)
+        self.twins.agree()
+        self.assertEqual(self.ann.take()[-1].kind, kinds.GOODBYE)
+
     def test_invalid_messages_are_left_to_python(self):
         for text in INVALID:
             self.meet()

@@ -104,13 +104,13 @@ class TwistedTests(RecordCases, TlsCase):
 class ListenerTests(RecordCases, TlsCase):
     protocol = tls_records.TlsProtocol
 
-    def test_small_records(self):
-        """If a client negotiates a maximum fragment length, as embedded ones do, OpenSSL writes one record per call."""
-        lib = mock.Mock(wraps=tls_records._lib)
-        lib.SSL_write = lambda ssl, data, size, write=tls_records._lib.SSL_write: write(ssl, data, min(size, 512))
+    def test_twisted_sends_what_openssl_did_not_accept(self):
+        def encrypt(handles, data, whole=tls_records.encrypt):
+            return whole(handles, data[:512])
+
         payload = bytes(range(251)) * 100
         for client, application, transport in self.connections():
-            with mock.patch.object(tls_records, "_lib", lib):
+            with mock.patch.object(tls_records, "encrypt", encrypt):
                 application.transport.write(payload)
             transport.feed(self.records(client, b"more"))
             application.transport.write(b"end")
@@ -118,8 +118,9 @@ class ListenerTests(RecordCases, TlsCase):
             self.assertFalse(transport.ended)
 
     def test_installed_pyopenssl_has_the_handles(self):
-        self.assertTrue(tls_records.has_handles())
+        self.assertIsNotNone(tls_records.function_table())
 
     def test_missing_handles_are_detected(self):
-        with mock.patch.object(tls_records, "_lib", None):
-            self.assertFalse(tls_records.has_handles())
+        for name in ("_lib", "_ffi"):
+            with mock.patch.object(tls_records, name, None):
+                self.assertIsNone(tls_records.function_table())
