@@ -86,7 +86,9 @@ class Majula(Section, frozen=True, kw_only=True):
     clock_skew_s_max: Annotated[
         PositiveSeconds, Meta(description="largest allowed difference between a register message's time and the node's")
     ] = 300.0
-    call_timeout_s: Annotated[PositiveSeconds, Meta(description="deadline of a call that a linked node makes")] = 6.0
+    call_timeout_s: Annotated[
+        PositiveSeconds, Meta(description="deadline of a call across a link; a call within relay has at least 10 s")
+    ] = 6.0
     nodes_max: Annotated[Positive, Meta(description="nodes that relay tracks")] = 256
     links_max: Annotated[Positive, Meta(description="links that relay tracks; also limits its own links")] = 2048
     topics_max: Annotated[

@@ -29,17 +29,17 @@ class BuiltinContext(Protocol):
 
 
 class _Sum(msgspec.Struct):
-    a: Int64 | float
-    b: Int64 | float
+    a: Int64 | float = 0
+    b: Int64 | float = 0
 
 
 class _Range(msgspec.Struct):
-    min: Int64
-    max: Int64
+    min: Int64 = 0
+    max: Int64 = 0
 
 
 class _Text(msgspec.Struct):
-    s: str
+    s: str = ""
 
 
 class _Provider(msgspec.Struct):
@@ -70,9 +70,8 @@ def _add(params: bytes, node: str, world: BuiltinContext) -> bytes:
 
 def _randint(params: bytes, node: str, world: BuiltinContext) -> bytes:
     given = parameters(params, _Range)
-    if given.min > given.max:
-        raise BadBody("Params: min is above max")
-    return _json({"value": given.min + int.from_bytes(world.random_bytes(16)) % (given.max - given.min + 1)})
+    low, high = sorted((given.min, given.max))
+    return _json({"value": low + int.from_bytes(world.random_bytes(16)) % (high - low + 1)})
 
 
 def _time(params: bytes, node: str, world: BuiltinContext) -> bytes:

@@ -141,7 +141,7 @@ class MajulaClientProtocol(DialectProtocol):
             case "RPC":
                 return self._call(package, args)
             case "RETURN_RESULT":
-                return (_returned(package),)
+                return (Message(kinds.REPLY, "", msgspec.json.encode(package.result), kinds.JSON, 0, package.invokeid),)
             case "QUIT":
                 return (write(kinds.GOODBYE, Goodbye(kinds.NORMAL)),)
         self._node.perform(package.method, args, partial(self._performed, package))
@@ -150,12 +150,12 @@ class MajulaClientProtocol(DialectProtocol):
     def _call(self, package: Package, args: Args) -> Iterable[Message]:
         node, provider = texts(args, "_target_node", "_provider", missing="missing target_node or provider in RPC call")
         del args["_target_node"], args["_provider"]
-        call, config = _Call(package, node, provider), self._node.config
+        call = _Call(package, node, provider)
         if self._built_in(call, True):
             return NOTHING
         self._seq += 1
         self._calls[self._seq] = call
-        return (packages.called(config.node, node, provider, package.fun, args, config.call_timeout_s, self._seq),)
+        return (packages.called(self._node.config, node, provider, package.fun, args, self._seq),)
 
     def _built_in(self, call: _Call, provided: bool) -> bool:
         if (call.node, call.provider) != (self._node.config.node, names.INIT):
@@ -178,7 +178,8 @@ class MajulaClientProtocol(DialectProtocol):
             self._result(call, errors.Refused(error_text(answer)))
 
     def _result(self, call: _Call, result: object) -> None:
-        why = str(result) if isinstance(result, errors.RelayError) else packages.error_in(result)
+        here = self._node.config.node
+        why = str(result) if isinstance(result, errors.RelayError) else packages.error_in(result, here, call.node)
         if why is not None:
             result = {"error": packages.failure(call.node, call.provider)}
         asked = call.package
@@ -208,11 +209,3 @@ class MajulaClientProtocol(DialectProtocol):
         provider, function = names.service_of(pull.name) or ("", "")
         function = function if provider == self._client else to_text(pull.name)
         self.line.write(encoded(Package("RPC_CALL_FROM_REMOTE", fun=function, args=args or None, invokeid=pull.seq)))
-
-
-def _returned(package: Package) -> Message:
-    why = packages.error_in(package.result)
-    if why is None:
-        return Message(kinds.REPLY, "", msgspec.json.encode(package.result), kinds.JSON, 0, package.invokeid)
-    fields: Fields = {kinds.ERROR_CODE: errors.APPLICATION_CODE_MIN, kinds.OUTCOME: "unknown"}
-    return Message(kinds.ERROR, "", why.encode(), kinds.TEXT, 0, package.invokeid, fields)

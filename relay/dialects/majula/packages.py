@@ -10,12 +10,13 @@ the relay user that represents that node.
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta
 
 from relay import errors
+from relay.config.majula import Majula
 from relay.dialects.base import SharedEncoding
 from relay.dialects.majula import names
 from relay.dialects.majula.frames import UNREADABLE
@@ -26,6 +27,8 @@ from relay.wire.message import Fields, Message
 
 Args = dict[str, Any]
 """A JSON object."""
+LOCAL_CALL_S: Final = 10.0
+"""How long a Majula node waits for a callee that is one of its own clients."""
 
 
 class Package(msgspec.Struct, omit_defaults=True):
@@ -106,18 +109,20 @@ def sent(here: str, node: str, client: str, content: object, seq: int) -> Messag
     return Message(kinds.PUSH, name, msgspec.json.encode(content), kinds.JSON, 0, seq, {kinds.USER: user})
 
 
-def called(here: str, node: str, provider: str, function: str, args: Args, wait_s: float, seq: int) -> Message:
+def called(options: Majula, node: str, provider: str, function: str, args: Args, seq: int) -> Message:
     """Build the call for an RPC."""
+    local = node == options.node
+    wait_s = max(options.call_timeout_s, LOCAL_CALL_S) if local else options.call_timeout_s
     fields: Fields = {kinds.DEADLINE_MS: int(wait_s * 1000)}
-    if node != here:
+    if not local:
         fields[kinds.USER] = names.user_of(node)
     name = names.procedure_of(provider, function)
     return Message(kinds.PULL, name, msgspec.json.encode(args), kinds.JSON, 0, seq, fields)
 
 
-def error_in(result: object) -> str | None:
-    """Return the error that an RPC result reports, or None."""
-    return str(result["error"]) if isinstance(result, dict) and "error" in result else None
+def error_in(result: object, here: str, node: str) -> str | None:
+    """Return the error that a result from ``node`` reports, or None. The key ``error`` counts only across a link."""
+    return str(result["error"]) if node != here and isinstance(result, dict) and "error" in result else None
 
 
 def failure(node: str, provider: str) -> str:

@@ -78,7 +78,7 @@ class Requests(WebCase):
         eve.send(kinds.REPLY, "", {"sum": 11}, seq=one.seq)
         said = {"fun": "add", "args": {"a": 5, "b": "6"}, "client": "c1", "provider": "calc", "target_node": "node1"}
         self.assertEqual(self.said(first), (200, said | {"result": {"sum": 11}, "success": True}))
-        self.pass_time(6.2)
+        self.pass_time(10.2)
         failed: dict[str, object] = {"args": {}, "result": None, "success": False, "detail": ANY}
         failed["error"] = "RPC to calc on node1 failed"
         self.assertEqual(self.said(second), (200, said | failed))
@@ -222,9 +222,8 @@ class Packages(WebCase):
         ann.send({"method": "RETURN_RESULT", "invokeid": one["invokeid"], "result": "forged"})
         calc.send({"method": "RETURN_RESULT", "invokeid": one["invokeid"], "result": 2})
         calc.send({"method": "RETURN_RESULT", "invokeid": other["invokeid"], "result": {"error": "no"}})
-        result = {"error": "RPC to calc on node1 failed"}
-        failed = {"method": "RPC_RESULT", "fun": "add", "invokeid": 3, "result": result}
-        self.assertEqual((eve.answer(seq).body, ann.take()), (b"2", [failed | {"detail": "no"}]))
+        returned = {"method": "RPC_RESULT", "fun": "add", "invokeid": 3, "result": {"error": "no"}}
+        self.assertEqual((eve.answer(seq).body, ann.take()), (b"2", [returned]))
         seq = eve.send(kinds.PULL, "calc.add", [1])
         self.assertEqual((calc.take(), b"JSON object" in eve.answer(seq).body), ([], True))
         calc.send({"method": "UNREGISTER_RPC", "fun": "add"})

@@ -114,7 +114,7 @@ class MajulaOperations:
         own = (node, provider) == (config.node, names.INIT)
         if own and function == ALL_FUNCTIONS:
             return await self.built_in(caller, function, args)
-        pull = packages.called(config.node, node, provider, function, args, config.call_timeout_s, SEQ)
+        pull = packages.called(config, node, provider, function, args, SEQ)
         wanted = messages.Call(
             name=pull.name, user=pull.get(kinds.USER, ""), deadline_ms=pull.get(kinds.DEADLINE_MS), body=args
         )
@@ -126,7 +126,7 @@ class MajulaOperations:
             raise
         result = next((each for each in (called.body, called.text, called.data) if each is not UNSET), None)
         try:
-            why = packages.error_in(shallow(result))
+            why = packages.error_in(shallow(result), config.node, node)
         except DecodeError as error:
             why = f"the result: {error}"
         if why is not None:

@@ -316,7 +316,9 @@ class Functions(MajulaCase):
             ("randint", {"min": 3, "max": 3}, {"value": 3}), ("longtext", {}, {"data": "HelloWorld " * 100}),
         ):  # fmt: skip
             self.assertEqual(self.n1.result("init", function, params), expected)
-        self.assertIsInstance(self.n1.result("init", "randint", {"min": 4, "max": 3}), str)
+        self.assertIn(self.n1.result("init", "randint", {"min": 4, "max": 3})["value"], (3, 4))
+        self.assertEqual(self.n1.result("init", "add", {"a": 5}), {"sum": 5})
+        self.assertIsInstance(self.n1.result("init", "add", {"a": []}), str)
         self.eve.send(kinds.REGISTER, "add")
         self.n1.call("init", "add")
         self.assertEqual((len(self.eve.take(kinds.PULL)), self.n1.take(frames.RESPONSE)), (1, []))
