@@ -6,6 +6,7 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -13,13 +14,14 @@ import (
 type eventKind int
 
 const (
-	nothing  eventKind = iota // to be ignored, or only something to answer
-	ready                     // the session is open
-	ack                       // a subscription or registration is made
-	delivery                  // a publication or push; body
-	request                   // somebody calls our procedure; body, and seq or replyTo
-	response                  // an answer to our call; seq, body
-	failure                   // the server refused something; body says what
+	nothing   eventKind = iota // to be ignored, or only something to answer
+	ready                      // the session is open
+	ack                        // a subscription or registration is made
+	delivery                   // a publication or push; body
+	request                    // somebody calls our procedure; body, and seq or replyTo
+	response                   // an answer to our call; seq, body
+	confirmed                  // a publication or push that asked for it is acknowledged
+	failure                    // the server refused something; body says what
 )
 
 type event struct {
@@ -46,61 +48,82 @@ type dialect interface {
 
 // A connection: blocking reads in one goroutine; writes from any.
 type conn struct {
-	net    net.Conn
-	speak  dialect
-	number int
-	buffer []byte
-	have   int // bytes of buffer that are filled
-	at     int // bytes of them that are parsed
-	out    []byte
-	lock   sync.Mutex
-	want   int // this workload's own: what it waits for
+	net     net.Conn
+	speak   dialect
+	inner   dialect      // speak, without the framing of a WebSocket
+	socket  *net.TCPConn // beneath TLS; nil for a Unix socket
+	gate    *gate        // if not nil, send waits for it
+	user    string
+	number  int
+	buffer  []byte
+	have    int // bytes of buffer that are filled
+	at      int // bytes of them that are parsed
+	out     []byte
+	lock    sync.Mutex
+	leaving atomic.Bool // we are closing the connection, so its end is not an error
 }
 
 const bufferBytes, bufferBytesMax = 2048, 64 * 1024
 
-// dial opens a connection to tcp://host:port, unix:///path, or ws://host:port/path and does the handshake.
-// source: the clients' own addresses with commas, empty for the system's choice: each has some 28 000 ports.
-func dial(address, source string, make func() dialect, user string, number int) (*conn, error) {
+// confirmations counts the acknowledgements that all connections have received for publications and pushes.
+var confirmations atomic.Int64
+
+// dial connects to a tcp, tls, ws, wss or unix URL and logs in.
+func (r *run) dial(address string, who login, number int) (*conn, error) {
 	scheme, rest, found := strings.Cut(address, "://")
 	if !found {
 		return nil, fmt.Errorf("address %q has no scheme", address)
 	}
-	path := ""
-	family := "tcp"
-	switch scheme {
-	case "unix":
+	family, path, isWebSocket := "tcp", "", scheme == "ws" || scheme == "wss"
+	if scheme == "unix" {
 		family = "unix"
-	case "ws":
+	} else if isWebSocket {
 		rest, path, _ = strings.Cut(rest, "/")
 	}
 	dialer := net.Dialer{Timeout: 10 * time.Second}
-	if source != "" {
-		sources := strings.Split(source, ",")
+	if r.source != "" { // each source address has only about 28,000 ports
+		sources := strings.Split(r.source, ",")
 		dialer.LocalAddr = &net.TCPAddr{IP: net.ParseIP(sources[number%len(sources)])}
 	}
 	raw, err := dialer.Dial(family, rest)
 	if err != nil {
 		return nil, err
 	}
-	c := &conn{net: raw, speak: make(), number: number, buffer: nil}
-	if scheme == "ws" {
-		inner := c.speak.(messageDialect)
-		c.speak = &webSocket{messageDialect: inner, host: rest, path: "/" + path}
+	options := r.options
+	options.token, options.stream = who.token, !isWebSocket
+	c := &conn{net: raw, inner: r.newDialect(options), user: who.user, number: number}
+	c.speak = c.inner
+	c.socket, _ = raw.(*net.TCPConn)
+	raw.SetDeadline(time.Now().Add(20 * time.Second))
+	if scheme == "tls" || scheme == "wss" {
+		c.net, err = startTLS(raw, rest, r.roots)
 	}
-	if err := c.send(c.speak.open(nil, user)); err != nil {
+	if err == nil && isWebSocket {
+		if inner, framed := c.inner.(messageDialect); framed {
+			c.speak = &webSocket{messageDialect: inner, host: rest, path: "/" + path}
+		} else {
+			c.net, err = startByteStream(c.net, rest, "/"+path)
+		}
+	}
+	if err == nil {
+		err = c.send(c.speak.open(nil, who.user))
+	}
+	if err == nil {
+		_, err = c.await(ready)
+	}
+	if err != nil {
 		raw.Close()
 		return nil, err
 	}
-	if _, err := c.await(ready); err != nil {
-		raw.Close()
-		return nil, err
-	}
+	raw.SetDeadline(time.Time{})
 	return c, nil
 }
 
 // send writes at once; safe for any number of goroutines.
 func (c *conn) send(data []byte) error {
+	if c.gate != nil && !c.leaving.Load() {
+		c.gate.wait()
+	}
 	c.lock.Lock()
 	_, err := c.net.Write(data)
 	c.lock.Unlock()
@@ -109,10 +132,12 @@ func (c *conn) send(data []byte) error {
 
 // abort closes with a reset, so that a storm of connections leaves no ports in TIME_WAIT.
 func (c *conn) abort() {
-	if tcp, ok := c.net.(*net.TCPConn); ok {
-		tcp.SetLinger(0)
+	if c.socket == nil {
+		c.net.Close()
+		return
 	}
-	c.net.Close()
+	c.socket.SetLinger(0)
+	c.socket.Close()
 }
 
 // await reads until an event of that kind came; before the workload begins.
@@ -219,7 +244,9 @@ func (c *conn) digest(ev *event, handle func(*conn, *event), after func(*conn, i
 		if ev.kind == failure {
 			return fmt.Errorf("refused: %s", ev.body)
 		}
-		if ev.kind != nothing {
+		if ev.kind == confirmed {
+			confirmations.Add(1)
+		} else if ev.kind != nothing {
 			count++
 			handle(c, ev)
 		}

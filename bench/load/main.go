@@ -1,15 +1,24 @@
-// Load drives relay, and the servers it is compared with, and measures.
+// Load generates load for relay and for the servers that it is compared with, and measures the results.
 //
 //	load -dialect relay -address tcp://127.0.0.1:8000 -workload fanout -connections 1000 -window 20 -seconds 3
 //
-// Dialects: relay (binary form; over tcp://, unix:// and ws://), relay-sdk (the same as the SDKs speak it: with
-// resume, confirmations and deadlines), relay-json, bare (an echo of relay's frames without a session),
-// nats, mqtt, wamp (RawSocket, JSON), socketio and topics (over ws://), websocket (only the handshake).
+// The dialects are:
 //
-// On standard output: one JSON object per line. {"mark":"open"} when everything is connected, {"mark":"begin"} and
-// {"mark":"end"} around the measured time (read the server's processor time then), {"progress":...} once a second,
-// and the result last. In the result latencies are in microseconds; cpu_s is what this process used in the measured
-// time: where it is near that time, the generator and not the server is the limit.
+//	relay, relay-json          relay's protocol in its binary and JSON encodings
+//	relay-sdk, relay-json-sdk  the same as the SDKs use it, with resumption, confirmations and deadlines
+//	nats, mqtt, centrifuge     those protocols; centrifuge needs a WebSocket
+//	wamp                       WAMP with JSON, over RawSocket or WebSocket
+//	socketio, topics           the WebSocket servers in bench/peers
+//	bare                       relay's frames without a session, for a server that only echoes
+//	websocket                  only the WebSocket handshake
+//
+// It prints one JSON object per line: {"mark":"open"} when everything is connected, {"mark":"begin"} and
+// {"mark":"end"} around the measured time (read the server's CPU time then), {"progress":...} once a second, and
+// finally the result. Latencies are in microseconds. cpu_s is this process's CPU time; if it is close to the measured
+// time, the generator was the bottleneck.
+//
+// With -rounds, it measures once for each line on standard input and prints a result each time. Between rounds the
+// connections stay open and idle, so that several generators can take turns. It exits at the end of the input.
 package main
 
 import (
@@ -33,42 +42,35 @@ func cpuSeconds() float64 {
 	return float64(usage.Utime.Nano()+usage.Stime.Nano()) / 1e9
 }
 
-func dialects(name, token, address string) (func() dialect, error) {
-	stream := len(address) < 5 || address[:5] != "ws://"
-	switch name {
-	case "relay", "bare", "websocket":
-		messages := relayMessages{token: token, bare: name != "relay"}
-		if stream {
-			return func() dialect { return &relayStream{relayMessages: messages} }, nil
-		}
-		if name == "websocket" {
-			return func() dialect { return handshakeOnly{messages} }, nil
-		}
-		return func() dialect { return messages.asMessages() }, nil
-	case "relay-sdk":
-		return func() dialect {
-			messages := relayMessages{token: token, books: &books{}}
-			if stream {
-				return &relayStream{relayMessages: messages}
-			}
-			return messages
-		}, nil
-	case "relay-json":
-		return func() dialect { return relayJSON{token: token, lines: stream} }, nil
-	case "nats":
-		return func() dialect { return &nats{} }, nil
-	case "mqtt":
-		return func() dialect { return &mqtt{} }, nil
-	case "wamp":
-		return func() dialect { return &wamp{} }, nil
-	case "socketio":
-		return func() dialect { return socketIO{} }, nil
-	case "centrifuge":
-		return func() dialect { return &centrifuge{} }, nil
-	case "topics":
-		return func() dialect { return topics{} }, nil
+// The options that a dialect is created with.
+type options struct {
+	token    string
+	stream   bool // the transport is a byte stream, not a WebSocket
+	json     bool // bodies are JSON objects
+	ack      bool // publications and pushes ask for an acknowledgement
+	metadata bool // messages have one metadata entry
+}
+
+func binaryRelay(messages relayMessages) dialect {
+	if messages.stream {
+		return &relayStream{relayMessages: messages}
 	}
-	return nil, fmt.Errorf("there is no dialect %q", name)
+	return messages
+}
+
+var dialects = map[string]func(options) dialect{
+	"relay":          func(o options) dialect { return binaryRelay(newRelay(o, false)) },
+	"relay-sdk":      func(o options) dialect { return binaryRelay(newRelay(o, true)) },
+	"relay-json":     func(o options) dialect { return &relayJSON{newRelay(o, false)} },
+	"relay-json-sdk": func(o options) dialect { return &relayJSON{newRelay(o, true)} },
+	"bare":           func(o options) dialect { return binaryRelay(relayMessages{options: o, bare: true}) },
+	"websocket":      func(o options) dialect { return handshakeOnly{relayMessages{options: o, bare: true}} },
+	"nats":           func(o options) dialect { return &nats{options: o} },
+	"mqtt":           func(o options) dialect { return &mqtt{options: o} },
+	"centrifuge":     func(o options) dialect { return &centrifuge{options: o} },
+	"wamp":           func(options) dialect { return &wamp{} },
+	"socketio":       func(options) dialect { return socketIO{} },
+	"topics":         func(options) dialect { return topics{} },
 }
 
 // Only the handshake of a WebSocket: nothing is sent after it.
@@ -77,21 +79,28 @@ type handshakeOnly struct{ relayMessages }
 func (h handshakeOnly) open(dst []byte, user string) []byte       { return nil }
 func (h handshakeOnly) parse(data []byte, ev *event) (int, error) { panic("only on a WebSocket") }
 func (r relayMessages) parse(data []byte, ev *event) (int, error) { panic("only on a WebSocket") }
-func (r relayMessages) asMessages() dialect                       { return r }
 
 func main() {
 	r := &run{started: time.Now(), released: make(chan struct{}), sleep: sleepExactly}
 	var (
 		dialectName = flag.String("dialect", "relay", "what to speak")
-		workload    = flag.String("workload", "echo", "echo, fanout, push, rpc, connect, idle, spread, groups, put, etcd, store")
-		token       = flag.String("token", "", "bearer token for hello")
-		seconds     = flag.Float64("seconds", 3, "how long to measure")
-		warmup      = flag.Float64("warmup", 1, "how long to run before")
-		members     = flag.Int("members", 200, "groups: members of each channel")
-		hold        = flag.Bool("hold", false, "send at the rate, and measure, when a line comes on standard input")
-		channels    = flag.Int("channels", 1000, "spread, store: number of channels")
+		workload    = flag.String("workload", "echo",
+			"echo, fanout, bursts, rooms, push, rpc, connect, join, idle, sessions, spread, groups, put, etcd, store")
+		loginFile = flag.String("logins", "", "file with a user name and a token on each line; each connection takes the next")
+		ca        = flag.String("ca", "", "PEM file with the certificates to trust, instead of the system's")
+		rounds    = flag.Bool("rounds", false, "measure once for each line on standard input, and pause in between")
+		seconds   = flag.Float64("seconds", 3, "how long to measure")
+		warmup    = flag.Float64("warmup", 1, "how long to run before")
+		members   = flag.Int("members", 200, "groups, rooms, join, sessions: members of each channel")
+		hold      = flag.Bool("hold", false, "send at the rate, and measure, when a line comes on standard input")
+		channels  = flag.Int("channels", 1000, "spread, store: number of channels")
 	)
-	flag.StringVar(&r.address, "address", "tcp://127.0.0.1:8000", "tcp://host:port, unix:///path, ws://host:port/path")
+	flag.StringVar(&r.address, "address", "tcp://127.0.0.1:8000",
+		"tcp://host:port, tls://host:port, unix:///path, ws://host:port/path or wss://...; several, with commas, are used in turn")
+	flag.StringVar(&r.logins.token, "token", "", "bearer token for all connections")
+	flag.BoolVar(&r.options.json, "json", false, "bodies are JSON objects")
+	flag.BoolVar(&r.options.ack, "ack", false, "ask for an acknowledgement of each publication and push; in MQTT, use QoS 1")
+	flag.BoolVar(&r.options.metadata, "metadata", false, "add one metadata entry to each of relay's messages")
 	flag.StringVar(&r.receivers, "receivers", "", "push: address for the receivers, if another")
 	flag.StringVar(&r.source, "source", "", "addresses of the clients, in turn, as 127.0.0.2,127.0.0.3")
 	flag.StringVar(&r.user, "user", "u", "what names of users begin with")
@@ -103,20 +112,36 @@ func main() {
 	flag.Float64Var(&r.rate, "rate", 0, "open loop: so many a second, with intended times; 0: closed loop")
 	flag.Parse()
 	debug.SetGCPercent(400)
-	r.body = make([]byte, max(r.payload, stampBytes))
-	for i := range r.body {
-		r.body[i] = 'x'
+	r.setBody()
+	if r.newDialect = dialects[*dialectName]; r.newDialect == nil {
+		fatal(fmt.Errorf("there is no dialect %q", *dialectName))
 	}
-	make, err := dialects(*dialectName, *token, r.address)
+	if *rounds && r.rate > 0 {
+		fatal(fmt.Errorf("-rounds cannot pause an open loop; leave out -rate"))
+	}
+	err := r.logins.load(*loginFile)
+	if err == nil {
+		r.roots, err = loadRoots(*ca)
+	}
 	if err != nil {
 		fatal(err)
 	}
-	r.make = make
+	if *rounds {
+		r.gate.close()
+	}
 	switch *workload {
 	case "echo":
 		err = r.echo()
 	case "fanout":
 		err = r.fanOut()
+	case "bursts":
+		err = r.bursts()
+	case "rooms":
+		err = r.rooms(*members)
+	case "join":
+		r.join(*members)
+	case "sessions":
+		err = r.sessions(*members)
 	case "push":
 		err = r.push()
 	case "rpc":
@@ -147,15 +172,23 @@ func main() {
 		os.Stdin.Read(line[:])
 	}
 	close(r.released)
-	r.measure(*warmup, *seconds)
+	if *rounds {
+		r.rounds(*warmup, *seconds)
+	} else {
+		emit(r.measure(*warmup, *seconds))
+	}
+	r.ending.Store(true)
+	r.gate.open()
 	r.leave()
 }
 
-func (r *run) measure(warmup, seconds float64) {
+// measure waits for the warm-up and the measured time, and returns the result.
+func (r *run) measure(warmup, seconds float64) map[string]any {
 	time.Sleep(time.Duration(warmup * float64(time.Second)))
 	r.latency.reset()
 	emit(map[string]string{"mark": "begin"})
 	begin, cpu, count, sent := r.now(), cpuSeconds(), r.count.Load(), r.sent.Load()
+	acknowledged := confirmations.Load()
 	until := begin + time.Duration(seconds*float64(time.Second))
 	for left := until - r.now(); left > 0; left = until - r.now() {
 		time.Sleep(min(left, time.Second))
@@ -164,7 +197,6 @@ func (r *run) measure(warmup, seconds float64) {
 	}
 	counted, took := r.count.Load()-count, (r.now() - begin).Seconds()
 	emit(map[string]string{"mark": "end"})
-	r.ending.Store(true)
 	us := func(q float64) float64 { return float64(r.latency.percentile(q)) / 1000 }
 	result := map[string]any{
 		"count": counted, "seconds": took, "rate": float64(counted) / took, "sent": r.sent.Load() - sent,
@@ -172,10 +204,11 @@ func (r *run) measure(warmup, seconds float64) {
 		"latency_us": map[string]float64{
 			"p50": us(0.5), "p90": us(0.9), "p99": us(0.99), "p999": us(0.999), "max": float64(r.latency.max) / 1000,
 		},
+		"acknowledged": confirmations.Load() - acknowledged,
 		"histogram_ns": r.latency.sparse(),
 	}
 	if text, ok := r.firstError.Load().(string); ok {
 		result["first_error"] = text
 	}
-	emit(result)
+	return result
 }

@@ -5,23 +5,31 @@ import (
 	"encoding/binary"
 	"encoding/json"
 	"fmt"
+	"math/rand"
 	"strconv"
 	"sync/atomic"
 )
 
 // NATS, the client protocol in text. A subscription is acknowledged by the PONG to a PING sent behind it.
 type nats struct {
+	options
 	pongs int
-	user  string
-	inbox string // where answers come to
+	inbox string // the subject for replies
 }
 
 func (n *nats) open(dst []byte, user string) []byte {
-	n.user, n.inbox = user, fmt.Sprintf("answers.%p", n)
-	dst = append(dst, "CONNECT {\"verbose\":false,\"pedantic\":false,\"echo\":true,\"lang\":\"go\",\"version\":\"1\"}\r\n"...)
-	if user != "" {
-		dst = fmt.Appendf(dst, "SUB user.%s 9\r\n", user)
+	dst = append(dst, `CONNECT {"verbose":false,"pedantic":false,"echo":true,"lang":"go","version":"1"`...)
+	if n.token != "" {
+		dst = fmt.Appendf(dst, `,"jwt":%q`, n.token)
 	}
+	return append(dst, "}\r\nPING\r\n"...)
+}
+
+func (n *nats) mailbox(user string) string { return "user." + user }
+
+// subscribeToReplies uses one subject for all replies, which is the cheapest arrangement for the server.
+func (n *nats) subscribeToReplies(dst []byte) []byte {
+	n.inbox = fmt.Sprintf("answers.%08x", rand.Uint32())
 	return append(dst, "SUB "+n.inbox+" 8\r\nPING\r\n"...)
 }
 
@@ -47,7 +55,7 @@ func (n *nats) publish(dst []byte, channel string, body []byte) []byte {
 }
 
 func (n *nats) push(dst []byte, user string, body []byte) []byte {
-	return natsPub(dst, "user."+user, "", body)
+	return natsPub(dst, n.mailbox(user), "", body)
 }
 
 func (n *nats) call(dst []byte, procedure string, seq uint32, body []byte) []byte {
@@ -108,8 +116,20 @@ func (n *nats) parse(data []byte, ev *event) (int, error) {
 	return end, nil
 }
 
-// MQTT 3.1.1, QoS 0.
-type mqtt struct{}
+// MQTT 3.1.1, at QoS 0 or, with -ack, QoS 1. A token is sent as the password.
+type mqtt struct {
+	options
+	published atomic.Uint32
+}
+
+func (m *mqtt) qos() byte {
+	if m.ack {
+		return 1
+	}
+	return 0
+}
+
+func (m *mqtt) mailbox(user string) string { return "user/" + user }
 
 func mqttLength(dst []byte, length int) []byte {
 	for length > 127 {
@@ -124,29 +144,34 @@ func mqttText(dst []byte, text string) []byte {
 }
 
 func (m *mqtt) open(dst []byte, user string) []byte {
-	// clean session, no keep alive, no client id
-	dst = append(dst, 0x10, 12, 0, 4, 'M', 'Q', 'T', 'T', 4, 2, 0, 0, 0, 0)
-	if user != "" {
-		dst = m.subscribe(dst, "user/"+user)
+	// A clean session, without keep-alive or a client ID.
+	packet := []byte{0, 4, 'M', 'Q', 'T', 'T', 4, 2, 0, 0, 0, 0}
+	if m.token != "" {
+		packet[7] |= 0xC0
+		packet = mqttText(mqttText(packet, user), m.token)
 	}
-	return dst
+	return append(mqttLength(append(dst, 0x10), len(packet)), packet...)
 }
 
 func (m *mqtt) subscribe(dst []byte, channel string) []byte {
 	dst = append(dst, 0x82)
 	dst = mqttLength(dst, 2+2+len(channel)+1)
-	return append(mqttText(append(dst, 0, 1), channel), 0)
+	return append(mqttText(append(dst, 0, 1), channel), m.qos())
 }
 
 func (m *mqtt) register(dst []byte, procedure string) []byte { return m.subscribe(dst, procedure) }
 
 func (m *mqtt) publish(dst []byte, channel string, body []byte) []byte {
-	dst = mqttLength(append(dst, 0x30), 2+len(channel)+len(body))
-	return append(mqttText(dst, channel), body...)
+	dst = mqttLength(append(dst, 0x30|m.qos()<<1), 2+len(channel)+2*int(m.qos())+len(body))
+	dst = mqttText(dst, channel)
+	if m.ack {
+		dst = binary.BigEndian.AppendUint16(dst, uint16(m.published.Add(1)%0xFFFF+1))
+	}
+	return append(dst, body...)
 }
 
 func (m *mqtt) push(dst []byte, user string, body []byte) []byte {
-	return m.publish(dst, "user/"+user, body)
+	return m.publish(dst, m.mailbox(user), body)
 }
 
 func (m *mqtt) call(dst []byte, procedure string, seq uint32, body []byte) []byte {
@@ -179,9 +204,19 @@ func (m *mqtt) parse(data []byte, ev *event) (int, error) {
 		}
 	case 9:
 		ev.kind = ack
+		if data[at+2] != m.qos() {
+			ev.kind, ev.body = failure, []byte("SUBACK")
+		}
+	case 4:
+		ev.kind = confirmed
 	case 3:
 		ev.kind = delivery
 		ev.body = data[at+2+int(binary.BigEndian.Uint16(data[at:])) : at+length]
+		if data[0]>>1&3 != m.qos() {
+			ev.kind, ev.body = failure, []byte("PUBLISH with the wrong QoS")
+		} else if m.ack {
+			ev.answer, ev.joined, ev.body = []byte{0x40, 2, ev.body[0], ev.body[1]}, true, ev.body[2:]
+		}
 	}
 	return at + length, nil
 }
@@ -339,8 +374,14 @@ func (s socketIO) message(data []byte, ev *event) error {
 	return nil
 }
 
-// Centrifuge in JSON on a WebSocket; a message may have several lines. The body is a string.
-type centrifuge struct{ id atomic.Uint32 }
+// Centrifuge in JSON on a WebSocket; a message may have several lines. Every publication is acknowledged.
+type centrifuge struct {
+	options
+	id atomic.Uint32
+}
+
+// mailbox returns a user-limited channel, to which only that user may subscribe.
+func (c *centrifuge) mailbox(user string) string { return "user#" + user }
 
 func (c *centrifuge) command(dst []byte, format string, values ...any) []byte {
 	dst = fmt.Appendf(dst, `{"id":%d,`, c.id.Add(1))
@@ -348,6 +389,9 @@ func (c *centrifuge) command(dst []byte, format string, values ...any) []byte {
 }
 
 func (c *centrifuge) open(dst []byte, user string) []byte {
+	if c.token != "" {
+		return c.command(dst, `"connect":{"token":%q}`, c.token)
+	}
 	return c.command(dst, `"connect":{}`)
 }
 
@@ -358,11 +402,14 @@ func (c *centrifuge) subscribe(dst []byte, channel string) []byte {
 func (c *centrifuge) register(dst []byte, procedure string) []byte { panic("not provided") }
 
 func (c *centrifuge) publish(dst []byte, channel string, body []byte) []byte {
+	if c.json {
+		return c.command(dst, `"publish":{"channel":"%s","data":%s}`, channel, body)
+	}
 	return c.command(dst, `"publish":{"channel":"%s","data":"%s"}`, channel, body)
 }
 
 func (c *centrifuge) push(dst []byte, user string, body []byte) []byte {
-	return c.publish(dst, "user."+user, body)
+	return c.publish(dst, c.mailbox(user), body)
 }
 
 func (c *centrifuge) call(dst []byte, procedure string, seq uint32, body []byte) []byte {
@@ -376,10 +423,12 @@ func (c *centrifuge) parse(data []byte, ev *event) (int, error) { panic("only on
 func (c *centrifuge) message(data []byte, ev *event) error {
 	switch {
 	case bytes.HasPrefix(data, []byte(`{"push":`)):
-		if at := bytes.Index(data, []byte(`"data":"`)); at > 0 {
-			body := data[at+8:]
-			ev.kind, ev.body = delivery, body[:bytes.IndexByte(body, '"')]
+		// Only the timestamp at the start of the body is read, so there is no need to find its end.
+		if _, body, found := bytes.Cut(data, []byte(`"data":`)); found {
+			ev.kind, ev.body = delivery, bytes.TrimPrefix(body, []byte(`"`))
 		}
+	case bytes.Contains(data, []byte(`"publish":`)):
+		ev.kind = confirmed
 	case bytes.Equal(data, []byte("{}")):
 		ev.answer = []byte("{}")
 	case bytes.Contains(data, []byte(`"error":`)):

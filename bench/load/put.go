@@ -22,7 +22,7 @@ func (r *run) share(number int) int {
 }
 
 func (r *run) put() error {
-	conns, err := r.open(r.connections, "", nil)
+	conns, err := r.openGated(r.connections, "", nil)
 	if err != nil {
 		return err
 	}
@@ -51,7 +51,7 @@ func (r *run) putOn(c *conn, number uint64, share int) {
 	for place := range share {
 		first = write(first, place)
 	}
-	go r.serve(c, func(c *conn, ev *event) {
+	r.serve(c, func(c *conn, ev *event) {
 		place := int(ev.seq) - 2
 		if place < 0 || place >= share {
 			return
@@ -59,5 +59,5 @@ func (r *run) putOn(c *conn, number uint64, share int) {
 		r.latency.add(int64(r.now() - began[place]))
 		c.out = write(c.out, place)
 	}, r.counted)
-	r.check(c.send(first))
+	r.start(c, first)
 }

@@ -4,14 +4,49 @@ import (
 	"encoding/binary"
 	"encoding/json"
 	"fmt"
+	"sync/atomic"
 )
 
 // relay's binary form (docs/reference/protocol.md section 2): as messages for a WebSocket, and with lengths on a stream. With
 // bare set there is no session, and whatever comes back is taken as the answer: for a server that only echoes.
 type relayMessages struct {
-	token string
+	options
 	bare  bool
-	books *books // nil: the session cannot be resumed, and calls have no deadline
+	books *books         // nil: the session cannot be resumed, and calls have no deadline
+	last  *atomic.Uint32 // counts the publications and pushes that asked for an acknowledgement
+}
+
+func newRelay(o options, sdk bool) relayMessages {
+	r := relayMessages{options: o, last: new(atomic.Uint32)}
+	if sdk {
+		r.books = &books{}
+	}
+	return r
+}
+
+// nextSeq returns the seq for a publication or push, which is 0 unless it asks for an acknowledgement.
+func (r relayMessages) nextSeq() uint32 {
+	if !r.ack {
+		return 0
+	}
+	return r.last.Add(1) + 1 // 1 is for subscriptions and registrations
+}
+
+// The one entry that -metadata adds to a message.
+const metadataKey, metadataValue = "request-id", "0123456789abcdef"
+
+// withBody appends a frame that has a body, with the codec and the metadata that the options ask for.
+func (r relayMessages) withBody(dst []byte, kind byte, seq uint32, name string, fields, body []byte) []byte {
+	codec := byte(codecRaw)
+	if r.json {
+		codec = codecJSON
+	}
+	if r.metadata && kind != kindReply {
+		fields = append(append(make([]byte, 0, 128), fields...), fieldMetadata, 0, byte(3+len(metadataKey)+len(metadataValue)))
+		fields = append(append(fields, byte(len(metadataKey))), metadataKey...)
+		fields = append(append(fields, 0, byte(len(metadataValue))), metadataValue...)
+	}
+	return appendFrame(dst, kind, codec, seq, name, fields, body)
 }
 
 // What the SDKs count for a resume (docs/reference/protocol.md section 6). Only the reader of a connection touches it.
@@ -38,7 +73,7 @@ const (
 	kindHello, kindWelcome, kindPing, kindPong, kindGoodbye      = 1, 2, 3, 4, 5
 	kindPush, kindPull, kindReply, kindError                     = 16, 17, 18, 19
 	kindPublish, kindEvent, kindSubscribe, kindRegister          = 32, 33, 34, 48
-	fieldUser, fieldDeadline, fieldReceived                 byte = 6, 20, 36
+	fieldUser, fieldDeadline, fieldMetadata, fieldReceived  byte = 6, 20, 34, 36
 	codecRaw, codecText, codecJSON                               = 0, 1, 2
 	headerBytes                                                  = 12
 )
@@ -88,11 +123,11 @@ func (r relayMessages) register(dst []byte, procedure string) []byte {
 }
 
 func (r relayMessages) publish(dst []byte, channel string, body []byte) []byte {
-	return appendFrame(dst, kindPublish, codecRaw, 0, channel, nil, body)
+	return r.withBody(dst, kindPublish, r.nextSeq(), channel, nil, body)
 }
 
 func (r relayMessages) store(dst []byte, channel string, seq uint32, body []byte) []byte {
-	return appendFrame(dst, kindPublish, codecRaw, seq, channel, nil, body)
+	return r.withBody(dst, kindPublish, seq, channel, nil, body)
 }
 
 func (r relayMessages) push(dst []byte, user string, body []byte) []byte {
@@ -100,18 +135,18 @@ func (r relayMessages) push(dst []byte, user string, body []byte) []byte {
 	fields = append(fields, fieldUser)
 	fields = binary.BigEndian.AppendUint16(fields, uint16(len(user)))
 	fields = append(fields, user...)
-	return appendFrame(dst, kindPush, codecRaw, 0, "m", fields, body)
+	return r.withBody(dst, kindPush, r.nextSeq(), "m", fields, body)
 }
 
 func (r relayMessages) call(dst []byte, procedure string, seq uint32, body []byte) []byte {
 	if r.books != nil {
-		return appendFrame(dst, kindPull, codecRaw, seq, procedure, deadline, body)
+		return r.withBody(dst, kindPull, seq, procedure, deadline, body)
 	}
-	return appendFrame(dst, kindPull, codecRaw, seq, procedure, nil, body)
+	return r.withBody(dst, kindPull, seq, procedure, nil, body)
 }
 
 func (r relayMessages) reply(dst []byte, to *event, body []byte) []byte {
-	return appendFrame(dst, kindReply, codecRaw, to.seq, "", nil, body)
+	return r.withBody(dst, kindReply, to.seq, "", nil, body)
 }
 
 func (r relayMessages) message(data []byte, ev *event) error {
@@ -124,12 +159,26 @@ func (r relayMessages) message(data []byte, ev *event) error {
 	}
 	ev.seq = binary.BigEndian.Uint32(data[4:])
 	ev.body = data[at:]
-	kind := data[0]
+	if r.classify(data[0], len(data), ev) {
+		ev.answer = appendFrame(nil, kindPong, codecRaw, pongSeq(ev), "", r.books.report(), nil)
+	}
+	return nil
+}
+
+// pongSeq returns the seq of the ping that ev is, or 0 for a pong that only confirms what has arrived.
+func pongSeq(ev *event) uint32 {
+	if ev.joined {
+		return 0
+	}
+	return ev.seq
+}
+
+// classify sets the kind of ev from a frame of size bytes in either encoding, and returns whether a pong is due.
+func (r relayMessages) classify(kind byte, size int, ev *event) bool {
 	if r.books != nil && kind >= kindPush {
 		r.books.received++
-		if r.books.unreported += len(data); r.books.unreported >= reportBytes {
-			ev.answer, ev.joined = appendFrame(nil, kindPong, codecRaw, 0, "", r.books.report(), nil), true
-		}
+		r.books.unreported += size
+		ev.joined = r.books.unreported >= reportBytes
 	}
 	switch {
 	case r.bare:
@@ -138,18 +187,20 @@ func (r relayMessages) message(data []byte, ev *event) error {
 		ev.kind = delivery
 	case kind == kindPull:
 		ev.kind = request
-	case kind == kindReply && ev.seq == 1 && len(ev.body) == 0:
+	case kind == kindReply && ev.seq == 1:
 		ev.kind = ack // calls begin at seq 2
+	case kind == kindReply && r.ack:
+		ev.kind = confirmed
 	case kind == kindReply:
 		ev.kind = response
 	case kind == kindWelcome:
 		ev.kind = ready
 	case kind == kindPing:
-		ev.answer = appendFrame(nil, kindPong, codecRaw, ev.seq, "", r.books.report(), nil)
+		return true
 	case kind == kindGoodbye || kind == kindError:
 		ev.kind = failure
 	}
-	return nil
+	return ev.joined
 }
 
 // The same on a stream: the preface once, and a length before each frame.
@@ -226,94 +277,4 @@ func (r *relayStream) parse(data []byte, ev *event) (int, error) {
 		ev.kind = ready
 	}
 	return end, err
-}
-
-// relay's JSON form, one object per line on a stream or one per message on a WebSocket. Bodies are text.
-type relayJSON struct {
-	token string
-	lines bool
-}
-
-func (r relayJSON) object(dst []byte, fields map[string]any) []byte {
-	text, _ := json.Marshal(fields)
-	dst = append(dst, text...)
-	if r.lines {
-		dst = append(dst, '\n')
-	}
-	return dst
-}
-
-func (r relayJSON) open(dst []byte, user string) []byte {
-	return r.object(dst, map[string]any{"kind": "hello", "body": json.RawMessage(relayMessages{token: r.token}.hello(user))})
-}
-
-func (r relayJSON) subscribe(dst []byte, channel string) []byte {
-	return r.object(dst, map[string]any{"kind": "subscribe", "seq": 1, "name": channel})
-}
-
-func (r relayJSON) register(dst []byte, procedure string) []byte {
-	return r.object(dst, map[string]any{"kind": "register", "seq": 1, "name": procedure})
-}
-
-func (r relayJSON) publish(dst []byte, channel string, body []byte) []byte {
-	return r.object(dst, map[string]any{"kind": "publish", "name": channel, "text": string(body)})
-}
-
-func (r relayJSON) store(dst []byte, channel string, seq uint32, body []byte) []byte {
-	return r.object(dst, map[string]any{"kind": "publish", "seq": seq, "name": channel, "text": string(body)})
-}
-
-func (r relayJSON) push(dst []byte, user string, body []byte) []byte {
-	return r.object(dst, map[string]any{"kind": "push", "name": "m", "user": user, "text": string(body)})
-}
-
-func (r relayJSON) call(dst []byte, procedure string, seq uint32, body []byte) []byte {
-	return r.object(dst, map[string]any{"kind": "pull", "seq": seq, "name": procedure, "text": string(body)})
-}
-
-func (r relayJSON) reply(dst []byte, to *event, body []byte) []byte {
-	return r.object(dst, map[string]any{"kind": "reply", "seq": to.seq, "text": string(body)})
-}
-
-func (r relayJSON) message(data []byte, ev *event) error {
-	var frame struct {
-		Kind string
-		Seq  uint32
-		Text string
-		Data []byte
-	}
-	if err := json.Unmarshal(data, &frame); err != nil {
-		return err
-	}
-	ev.seq, ev.body = frame.Seq, []byte(frame.Text)
-	if frame.Data != nil {
-		ev.body = frame.Data
-	}
-	switch frame.Kind {
-	case "event", "push":
-		ev.kind = delivery
-	case "pull":
-		ev.kind = request
-	case "reply":
-		ev.kind = response
-		if frame.Seq == 1 && len(ev.body) == 0 {
-			ev.kind = ack
-		}
-	case "welcome":
-		ev.kind = ready
-	case "ping":
-		ev.answer = r.object(nil, map[string]any{"kind": "pong", "seq": frame.Seq})
-	case "goodbye", "error":
-		ev.kind, ev.body = failure, append([]byte(nil), data...)
-	}
-	return nil
-}
-
-func (r relayJSON) parse(data []byte, ev *event) (int, error) {
-	for i, b := range data {
-		if b == '\n' {
-			return i + 1, r.message(data[:i], ev)
-		}
-	}
-	return 0, nil
 }

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
+	"io"
+	"net"
 )
 
 // What is spoken inside of a WebSocket: dialects whose messages are kept apart by it.
@@ -33,7 +35,7 @@ type webSocket struct {
 // No peer may depend on what the key is; a constant one costs the generator least and the server the usual.
 var maskKey = [4]byte{0x37, 0xfa, 0x21, 0x3d}
 
-func (w *webSocket) frame(dst []byte, opcode byte, payload []byte) []byte {
+func maskedFrame(dst []byte, opcode byte, payload []byte) []byte {
 	dst = append(dst, 0x80|opcode)
 	switch size := len(payload); {
 	case size < 126:
@@ -60,18 +62,20 @@ func (w *webSocket) frame(dst []byte, opcode byte, payload []byte) []byte {
 }
 
 func (w *webSocket) wrap(dst []byte, build func([]byte) []byte) []byte {
-	// Several goroutines may encode on one connection: no buffer is kept between calls.
-	message := build(make([]byte, 0, 512))
+	// The message is built after room for the longest header, and then moved up to the actual one.
+	const room = 14
+	at := len(dst)
+	dst = build(append(dst, make([]byte, room)...))
 	opcode := byte(2)
 	if w.text {
 		opcode = 1
 	}
-	return w.frame(dst, opcode, message)
+	return maskedFrame(dst[:at], opcode, dst[at+room:])
 }
 
 func (w *webSocket) open(dst []byte, user string) []byte {
 	switch inner := w.messageDialect.(type) {
-	case relayJSON:
+	case *relayJSON:
 		w.subprotocol, w.text = "relay.v1.json", true
 	case relayMessages:
 		w.subprotocol = "relay.v1.bin"
@@ -84,12 +88,37 @@ func (w *webSocket) open(dst []byte, user string) []byte {
 		w.subprotocol, w.text, inner.inMessages = "wamp.2.json", true, true
 	}
 	w.opening = w.messageDialect.open(nil, user)
+	return upgradeRequest(dst, w.host, w.path, w.subprotocol)
+}
+
+func upgradeRequest(dst []byte, host, path, subprotocol string) []byte {
 	dst = fmt.Appendf(dst, "GET %s HTTP/1.1\r\nHost: %s\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"+
-		"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", w.path, w.host)
-	if w.subprotocol != "" {
-		dst = fmt.Appendf(dst, "Sec-WebSocket-Protocol: %s\r\n", w.subprotocol)
+		"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", path, host)
+	if subprotocol != "" {
+		dst = fmt.Appendf(dst, "Sec-WebSocket-Protocol: %s\r\n", subprotocol)
 	}
 	return append(dst, "\r\n"...)
+}
+
+func checkUpgrade(response []byte) error {
+	if !bytes.HasPrefix(response, []byte("HTTP/1.1 101")) {
+		return fmt.Errorf("the WebSocket was refused: %q", response)
+	}
+	return nil
+}
+
+// frameHeader returns the length of an unmasked frame's header and of its payload, or zeros if data is too short.
+func frameHeader(data []byte) (length, size int) {
+	switch {
+	case len(data) < 2:
+	case data[1] < 126:
+		return 2, int(data[1])
+	case data[1] == 126 && len(data) >= 4:
+		return 4, int(binary.BigEndian.Uint16(data[2:]))
+	case len(data) >= 10:
+		return 10, int(binary.BigEndian.Uint64(data[2:]))
+	}
+	return 0, 0
 }
 
 func (w *webSocket) leave(dst []byte) []byte {
@@ -134,31 +163,16 @@ func (w *webSocket) parse(data []byte, ev *event) (int, error) {
 	if w.lines > 0 {
 		return w.line(data, 0, w.lines, ev)
 	}
-	if len(data) < 2 {
-		return 0, nil
-	}
-	at, size := 2, uint64(data[1]&0x7F)
-	switch size {
-	case 126:
-		if len(data) < 4 {
-			return 0, nil
-		}
-		at, size = 4, uint64(binary.BigEndian.Uint16(data[2:]))
-	case 127:
-		if len(data) < 10 {
-			return 0, nil
-		}
-		at, size = 10, binary.BigEndian.Uint64(data[2:])
-	}
-	end := at + int(size)
-	if len(data) < end {
+	at, size := frameHeader(data)
+	end := at + size
+	if at == 0 || len(data) < end {
 		return 0, nil
 	}
 	payload := data[at:end]
 	switch opcode := data[0] & 0x0F; opcode {
 	case 1, 2:
 		if _, lines := w.messageDialect.(*centrifuge); lines {
-			return w.line(data, at, int(size), ev)
+			return w.line(data, at, size, ev)
 		}
 		err := w.message(payload, ev)
 		if ev.answer != nil {
@@ -166,13 +180,13 @@ func (w *webSocket) parse(data []byte, ev *event) (int, error) {
 			if w.text {
 				kind = 1
 			}
-			ev.answer = w.frame(nil, kind, ev.answer)
+			ev.answer = maskedFrame(nil, kind, ev.answer)
 		}
 		return end, err
 	case 8:
 		return end, fmt.Errorf("the server closed the WebSocket: %q", payload)
 	case 9:
-		ev.answer = w.frame(nil, 10, payload)
+		ev.answer = maskedFrame(nil, 10, payload)
 	}
 	return end, nil
 }
@@ -187,7 +201,7 @@ func (w *webSocket) line(data []byte, at, size int, ev *event) (int, error) {
 	w.lines = size - used
 	err := w.message(line, ev)
 	if ev.answer != nil {
-		ev.answer = w.frame(nil, 1, ev.answer)
+		ev.answer = maskedFrame(nil, 1, ev.answer)
 	}
 	return at + used, err
 }
@@ -197,8 +211,8 @@ func (w *webSocket) handshake(data []byte, ev *event) (int, error) {
 	if end < 0 {
 		return 0, nil
 	}
-	if !bytes.HasPrefix(data, []byte("HTTP/1.1 101")) {
-		return 0, fmt.Errorf("the WebSocket was refused: %q", data[:end])
+	if err := checkUpgrade(data[:end]); err != nil {
+		return 0, err
 	}
 	w.upgraded = true
 	if len(w.opening) == 0 {
@@ -208,7 +222,63 @@ func (w *webSocket) handshake(data []byte, ev *event) (int, error) {
 		if w.text {
 			kind = 1
 		}
-		ev.answer = w.frame(nil, kind, w.opening)
+		ev.answer = maskedFrame(nil, kind, w.opening)
 	}
 	return end + 4, nil
+}
+
+// A byteStream is a WebSocket whose message boundaries mean nothing, as NATS uses it. Like the NATS clients, it sends
+// everything from one write as one message.
+type byteStream struct {
+	net.Conn
+	header []byte // the part of a frame's header that has arrived
+	left   int    // payload bytes of the current frame that have not arrived
+	out    []byte
+}
+
+func startByteStream(socket net.Conn, host, path string) (net.Conn, error) {
+	if _, err := socket.Write(upgradeRequest(nil, host, path, "")); err != nil {
+		return nil, err
+	}
+	// The response is read byte by byte, because the first frame may follow it at once.
+	var response []byte
+	for !bytes.HasSuffix(response, []byte("\r\n\r\n")) {
+		response = append(response, 0)
+		if _, err := io.ReadFull(socket, response[len(response)-1:]); err != nil {
+			return nil, err
+		}
+	}
+	return &byteStream{Conn: socket}, checkUpgrade(response)
+}
+
+func (s *byteStream) Write(data []byte) (int, error) {
+	s.out = maskedFrame(s.out[:0], 2, data)
+	if _, err := s.Conn.Write(s.out); err != nil {
+		return 0, err
+	}
+	return len(data), nil
+}
+
+// Read removes the frame headers in place.
+func (s *byteStream) Read(into []byte) (kept int, err error) {
+	for kept == 0 && err == nil {
+		var n int
+		n, err = s.Conn.Read(into)
+		for at := 0; at < n; {
+			if s.left > 0 {
+				moved := copy(into[kept:], into[at:min(n, at+s.left)])
+				kept, at, s.left = kept+moved, at+moved, s.left-moved
+				continue
+			}
+			s.header = append(s.header, into[at])
+			at++
+			if length, size := frameHeader(s.header); length > 0 {
+				if opcode := s.header[0] & 0x0F; opcode >= 8 {
+					return kept, fmt.Errorf("the server sent the WebSocket control frame %d", opcode)
+				}
+				s.header, s.left = s.header[:0], size
+			}
+		}
+	}
+	return kept, err
 }

@@ -1,9 +1,11 @@
 package main
 
 import (
+	"crypto/x509"
 	"fmt"
 	"os"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -18,7 +20,13 @@ type run struct {
 
 	address, source              string
 	user, channel, procedure     string
-	make                         func() dialect
+	newDialect                   func(options) dialect
+	options                      options
+	roots                        *x509.CertPool
+	logins                       logins
+	gate                         gate
+	opened                       int    // connections so far, which take the addresses in turn
+	afterRound                   func() // may be nil
 	connections, window, payload int
 	rate                         float64
 	started                      time.Time
@@ -29,18 +37,30 @@ type run struct {
 	firstError                   atomic.Value
 	ending                       atomic.Bool
 	body                         []byte
+	stampAt                      int      // the position of the timestamp in body
 	served                       sync.Map // the connections that are read
 }
 
 const stampBytes = 16
 
-// stamp gives a body that begins with a time, in hexadecimal so that every protocol can carry it as text.
+// setBody prepares the body that all messages share: letters, or a JSON object with a timestamp and a text.
+func (r *run) setBody() {
+	if !r.options.json {
+		r.body = []byte(strings.Repeat("x", max(r.payload, stampBytes)))
+		return
+	}
+	const words, start, end = "the quick brown fox jumps over the lazy dog ", `{"t":"0000000000000000","text":"`, `"}`
+	size := max(r.payload-len(start)-len(end), 0)
+	r.body, r.stampAt = []byte(start+strings.Repeat(words, size/len(words)+1)[:size]+end), len(`{"t":"`)
+}
+
+// stamp gives a body that has a time, in hexadecimal so that every protocol can carry it as text.
 func (r *run) stamp(dst []byte, at time.Duration) []byte {
 	const digits = "0123456789abcdef"
 	value := uint64(at)
 	dst = append(dst[:0], r.body...)
 	for i := stampBytes - 1; i >= 0; i-- {
-		dst[i] = digits[value&15]
+		dst[r.stampAt+i] = digits[value&15]
 		value >>= 4
 	}
 	return dst
@@ -50,10 +70,10 @@ func (r *run) now() time.Duration { return time.Since(r.started) }
 
 // arrived adds the time since the stamp of body.
 func (r *run) arrived(body []byte) {
-	if len(body) < stampBytes {
+	if len(body) < r.stampAt+stampBytes {
 		return
 	}
-	at, err := strconv.ParseUint(string(body[:stampBytes]), 16, 64)
+	at, err := strconv.ParseUint(string(body[r.stampAt:][:stampBytes]), 16, 64)
 	if err == nil {
 		r.latency.add(int64(r.now()) - int64(at))
 	}
@@ -72,7 +92,10 @@ func (r *run) open(n int, user string, prepare func(*conn) error) ([]*conn, erro
 	var failed atomic.Value
 	var waiting sync.WaitGroup
 	slots := make(chan struct{}, max(16, n/200)) // more at once where many come: the server takes them in batches
+	addresses := strings.Split(r.address, ",")
 	for i := range made {
+		address := addresses[r.opened%len(addresses)]
+		r.opened++
 		waiting.Add(1)
 		slots <- struct{}{}
 		go func() {
@@ -81,7 +104,7 @@ func (r *run) open(n int, user string, prepare func(*conn) error) ([]*conn, erro
 			if user != "" {
 				name = user + strconv.Itoa(i)
 			}
-			c, err := dial(r.address, r.source, r.make, name, i)
+			c, err := r.dial(address, r.logins.next(name), i)
 			if err == nil && prepare != nil {
 				err = prepare(c)
 			}
@@ -98,13 +121,46 @@ func (r *run) open(n int, user string, prepare func(*conn) error) ([]*conn, erro
 	return made, nil
 }
 
+// openGated is open for connections that carry the load, and so send nothing between rounds.
+func (r *run) openGated(n int, user string, prepare func(*conn) error) ([]*conn, error) {
+	made, err := r.open(n, user, prepare)
+	for _, c := range made {
+		c.gate = &r.gate
+	}
+	return made, err
+}
+
+// start sends a connection's first messages as soon as the gate opens.
+func (r *run) start(c *conn, first []byte) {
+	go func() { r.check(c.send(first)) }()
+}
+
+// subscribeToReplies prepares a connection for calls, in protocols where replies need a subscription.
+func subscribeToReplies(c *conn) error {
+	if speak, needed := c.inner.(*nats); needed {
+		return c.ask(speak.subscribeToReplies(nil))
+	}
+	return nil
+}
+
+// subscribeToMailbox prepares a connection for pushes, in protocols where they are publications.
+func subscribeToMailbox(c *conn) error {
+	if speak, needed := c.inner.(interface{ mailbox(user string) string }); needed {
+		return c.ask(c.speak.subscribe(nil, speak.mailbox(c.user)))
+	}
+	return nil
+}
+
+// serve starts a goroutine that reads from c; see conn.run for the callbacks.
 func (r *run) serve(c *conn, handle func(*conn, *event), after func(*conn, int)) {
 	ended := make(chan struct{})
-	defer close(ended)
 	r.served.Store(c, ended)
-	if err := c.run(handle, after); err != nil {
-		r.fail(err)
-	}
+	go func() {
+		defer close(ended)
+		if err := c.run(handle, after); err != nil && !c.leaving.Load() {
+			r.fail(err)
+		}
+	}()
 }
 
 // leaver: a dialect whose sessions may have to be ended; nil: not this one.
@@ -117,6 +173,7 @@ func (r *run) leave() {
 	var open []chan struct{}
 	r.served.Range(func(key, ended any) bool {
 		c := key.(*conn)
+		c.leaving.Store(true)
 		if speak, able := c.speak.(leaver); able {
 			if goodbye := speak.leave(nil); goodbye != nil && c.send(goodbye) == nil {
 				open = append(open, ended.(chan struct{}))
@@ -124,7 +181,7 @@ func (r *run) leave() {
 		}
 		return true
 	})
-	late := time.After(5 * time.Second)
+	late := time.After(5*time.Second + time.Duration(len(open))*time.Millisecond)
 	for _, ended := range open {
 		select {
 		case <-ended:
@@ -156,14 +213,14 @@ func sleepExactly(wait time.Duration) {
 
 // echo: each connection has window calls in flight, or all together rate a second.
 func (r *run) echo() error {
-	conns, err := r.open(r.connections, r.user, nil)
+	conns, err := r.openGated(r.connections, r.user, subscribeToReplies)
 	if err != nil {
 		return err
 	}
 	for _, c := range conns {
 		scratch := make([]byte, 0, r.payload)
 		seq := uint32(1)
-		go r.serve(c, func(c *conn, ev *event) {
+		r.serve(c, func(c *conn, ev *event) {
 			r.arrived(ev.body)
 			if r.rate == 0 {
 				seq++
@@ -184,7 +241,7 @@ func (r *run) echo() error {
 		for i := range r.window {
 			first = c.speak.call(first, r.procedure, uint32(i)+2, r.stamp(nil, r.now()))
 		}
-		r.check(c.send(first))
+		r.start(c, first)
 	}
 	return nil
 }
@@ -203,11 +260,11 @@ func (r *run) audience(subscribe func(*conn) error) (subscribers []*conn, publis
 	if err != nil {
 		return nil, nil, err
 	}
-	publishers, err := r.open(1, "", nil)
+	publishers, err := r.openGated(1, "", nil)
 	if err != nil {
 		return nil, nil, err
 	}
-	go r.serve(publishers[0], func(*conn, *event) {}, nil)
+	r.serve(publishers[0], func(*conn, *event) {}, nil)
 	return subscribers, publishers[0], nil
 }
 
@@ -217,7 +274,7 @@ const sampled = 16
 // listen serves subscribers, of which so many members get each message.
 func (r *run) listen(subscribers []*conn, members int, after func(*conn, int)) {
 	for i, c := range subscribers {
-		go r.serve(c, r.listener(i, members), after)
+		r.serve(c, r.listener(i, members), after)
 	}
 }
 
@@ -285,28 +342,24 @@ func (r *run) push() error {
 	if r.receivers != "" {
 		r.address = r.receivers
 	}
-	receivers, err := r.open(r.connections, r.user+"to", nil)
+	receivers, err := r.open(r.connections, r.user+"to", subscribeToMailbox)
 	if err != nil {
 		return err
 	}
 	r.address = address
-	senders, err := r.open(r.connections, r.user+"from", nil)
+	senders, err := r.openGated(r.connections, r.user+"from", nil)
 	if err != nil {
 		return err
 	}
 	pairs := len(receivers)
-	names := make([]string, pairs)
-	for i := range names {
-		names[i] = r.user + "to" + strconv.Itoa(i)
-	}
 	var turn atomic.Int64
 	send := func(i int, at time.Duration) {
 		c := senders[i%pairs]
-		r.check(c.send(c.speak.push(nil, names[i%pairs], r.stamp(nil, at))))
+		r.check(c.send(c.speak.push(nil, receivers[i%pairs].user, r.stamp(nil, at))))
 	}
 	for i := range pairs {
-		go r.serve(senders[i], func(*conn, *event) {}, nil)
-		go r.serve(receivers[i], func(c *conn, ev *event) {
+		r.serve(senders[i], func(*conn, *event) {}, nil)
+		r.serve(receivers[i], func(c *conn, ev *event) {
 			r.arrived(ev.body)
 			if r.rate == 0 {
 				send(int(turn.Add(1)), r.now())
@@ -317,9 +370,11 @@ func (r *run) push() error {
 		go r.paced(send)
 		return nil
 	}
-	for range r.window {
-		send(int(turn.Add(1)), r.now())
-	}
+	go func() {
+		for range r.window {
+			send(int(turn.Add(1)), r.now())
+		}
+	}()
 	return nil
 }
 
@@ -329,7 +384,7 @@ func (r *run) rpc() error {
 	if err != nil {
 		return err
 	}
-	go r.serve(providers[0], func(c *conn, ev *event) { c.out = c.speak.reply(c.out, ev, ev.body) }, nil)
+	r.serve(providers[0], func(c *conn, ev *event) { c.out = c.speak.reply(c.out, ev, ev.body) }, nil)
 	all := r.window
 	r.window = max(1, all/r.connections)
 	return r.echo()
@@ -340,8 +395,9 @@ func (r *run) connect() error {
 	for i := range r.window {
 		go func() {
 			for n := 0; !r.ending.Load(); n++ {
+				r.gate.wait()
 				before := r.now()
-				c, err := dial(r.address, r.source, r.make, r.user+strconv.Itoa(i), i)
+				c, err := r.dial(r.address, r.logins.next(r.user+strconv.Itoa(i)), i)
 				if err != nil {
 					r.fail(err)
 					time.Sleep(10 * time.Millisecond)
@@ -364,7 +420,7 @@ func (r *run) idle() error {
 	}
 	for _, c := range conns {
 		c.buffer = nil
-		go r.serve(c, func(*conn, *event) {}, nil)
+		r.serve(c, func(*conn, *event) {}, nil)
 	}
 	r.count.Store(int64(len(conns)))
 	return nil
@@ -397,12 +453,12 @@ func (r *run) spread(channels int) error {
 		r.check(publisher.send(out))
 	}
 	for _, c := range conns {
-		go r.serve(c, func(c *conn, ev *event) { r.arrived(ev.body) }, func(c *conn, n int) {
+		r.serve(c, func(c *conn, ev *event) { r.arrived(ev.body) }, func(c *conn, n int) {
 			r.count.Add(int64(n))
 			send(n)
 		})
 	}
-	send(r.window)
+	go send(r.window)
 	return nil
 }
 
@@ -441,7 +497,7 @@ type storer interface {
 // store: publishers with window publications in all that are not answered yet, or rate a second; each is answered when
 // its channel's history has it. The publishers share the channels. Latency is that of the answer.
 func (r *run) store(channels int) error {
-	publishers, err := r.open(r.connections, "", nil)
+	publishers, err := r.openGated(r.connections, "", subscribeToReplies)
 	if err != nil {
 		return err
 	}
@@ -461,7 +517,7 @@ func (r *run) store(channels int) error {
 			r.sent.Add(1)
 			return speak.store(out, channel, seq, r.stamp(nil, at))
 		}
-		go r.serve(c, func(c *conn, ev *event) {
+		r.serve(c, func(c *conn, ev *event) {
 			if ev.kind == response {
 				r.latency.add(int64(r.now() - <-waiting))
 				if r.rate == 0 {
@@ -482,7 +538,7 @@ func (r *run) store(channels int) error {
 		for range window {
 			first = publish(first, r.now())
 		}
-		r.check(c.send(first))
+		r.start(c, first)
 	}
 	return nil
 }

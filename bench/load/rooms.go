@@ -1,0 +1,135 @@
+package main
+
+import (
+	"fmt"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// Workloads whose clients are subscribed to rooms.
+
+func (r *run) room(number int) string { return r.channel + "." + strconv.Itoa(number) }
+
+// publishInTurn serves subscribers, and keeps window publications in flight that each reach members of them. It writes
+// burst publications at a time; next returns the connection and the channel for each write.
+func (r *run) publishInTurn(subscribers []*conn, members, burst int, next func(write int) (*conn, string)) {
+	var needed atomic.Int64 // deliveries that must have arrived before the next write
+	wake := make(chan struct{}, 1)
+	r.listen(subscribers, members, func(_ *conn, n int) {
+		if r.count.Add(int64(n)) >= needed.Load() {
+			select {
+			case wake <- struct{}{}:
+			default:
+			}
+		}
+	})
+	go func() {
+		var out, body []byte
+		for write := 0; !r.ending.Load(); write++ {
+			needed.Store(int64((write+1)*burst-r.window) * int64(members))
+			for r.count.Load() < needed.Load() {
+				<-wake
+			}
+			c, channel := next(write)
+			out = out[:0]
+			for range burst {
+				body = r.stamp(body, r.now())
+				out = c.speak.publish(out, channel, body)
+			}
+			r.sent.Add(int64(burst))
+			r.check(c.send(out))
+		}
+	}()
+}
+
+// bursts has one publisher write window publications at once, and again when all subscribers have them. Unlike in
+// fanOut, the size of a write does not depend on the server.
+func (r *run) bursts() error {
+	channel := r.room(0)
+	subscribers, publisher, err := r.audience(func(c *conn) error { return c.ask(c.speak.subscribe(nil, channel)) })
+	if err != nil {
+		return err
+	}
+	r.publishInTurn(subscribers, len(subscribers), r.window, func(int) (*conn, string) { return publisher, channel })
+	return nil
+}
+
+// rooms divides the connections into rooms. The rooms take turns to publish, and so do the members of each.
+func (r *run) rooms(members int) error {
+	if r.connections%members != 0 {
+		return fmt.Errorf("-connections must be a multiple of -members")
+	}
+	conns, err := r.openGated(r.connections, r.user, func(c *conn) error {
+		return c.ask(c.speak.subscribe(nil, r.room(c.number/members)))
+	})
+	if err != nil {
+		return err
+	}
+	rooms := len(conns) / members
+	r.publishInTurn(conns, members, 1, func(write int) (*conn, string) {
+		return conns[write%rooms*members+write/rooms%members], r.room(write % rooms)
+	})
+	return nil
+}
+
+// enter subscribes a connection to its room and leaves it idle. It answers pings from now on, because opening many
+// connections can take longer than a server waits for a pong.
+func (r *run) enter(c *conn, members int) error {
+	if err := c.ask(c.speak.subscribe(nil, r.room(c.number/members))); err != nil {
+		return err
+	}
+	r.serve(c, func(*conn, *event) {}, nil)
+	r.count.Add(1)
+	return nil
+}
+
+// sessions opens idle sessions with one subscription each.
+func (r *run) sessions(members int) error {
+	_, err := r.open(r.connections, r.user, func(c *conn) error { return r.enter(c, members) })
+	return err
+}
+
+// join has window workers open such sessions as fast as they can, up to connections in a round. The sessions are
+// closed after the round, so that only opening them is measured.
+func (r *run) join(members int) {
+	var opening sync.RWMutex
+	var opened atomic.Int64
+	openOne := func() error {
+		opening.RLock()
+		defer opening.RUnlock()
+		number, before := int(opened.Add(1)-1), r.now()
+		if number >= r.connections {
+			return fmt.Errorf("all %d sessions are open; raise -connections or shorten the round", r.connections)
+		}
+		c, err := r.dial(r.address, r.logins.next(r.user+strconv.Itoa(number)), number)
+		if err == nil {
+			err = r.enter(c, members)
+		}
+		r.latency.add(int64(r.now() - before))
+		return err
+	}
+	for range r.window {
+		go func() {
+			for r.gate.wait(); !r.ending.Load(); r.gate.wait() {
+				if err := openOne(); err != nil {
+					r.fail(err)
+					return
+				}
+			}
+		}()
+	}
+	r.afterRound = func() {
+		opening.Lock()
+		defer opening.Unlock()
+		r.leave()
+		r.served.Range(func(c, _ any) bool {
+			c.(*conn).abort()
+			r.served.Delete(c)
+			return true
+		})
+		opened.Store(0)
+		time.Sleep(50 * time.Millisecond) // for the server to finish closing them
+	}
+}
