@@ -117,8 +117,13 @@ def mosquitto() -> Iterator[Peer]:
         conf.chmod(0o644)
         at.chmod(0o755)
         with Server([program, "-c", str(conf)], {"tcp": f"tcp://127.0.0.1:{port}"}, at) as server:
-            version = re.search(r"\d+\.\d+\.\d+", output(program, "-h"))
-            yield Peer("mosquitto", version.group() if version else "?", server, "mqtt")
+            yield Peer("mosquitto", mosquitto_version(program), server, "mqtt")
+
+
+def mosquitto_version(program: str) -> str:
+    """Return the version number from Mosquitto's help text."""
+    version = re.search(r"\d+\.\d+\.\d+", output(program, "-h"))
+    return version.group() if version else "?"
 
 
 @contextlib.contextmanager
@@ -155,7 +160,7 @@ def centrifugo() -> Iterator[Peer]:
     with folder() as at:
         (at / "config.json").write_text(json.dumps({
             "http_server": {"address": "127.0.0.1", "port": port}, "log": {"level": "error"},
-            "client": {"insecure": True, "allowed_origins": ["*"]},
+            "client": {"insecure": True, "allowed_origins": ["*"]}, "usage_stats": {"disabled": True},
         }))  # fmt: skip
         addresses = {"ws": f"ws://127.0.0.1:{port}/connection/websocket"}
         with Server([str(program), "-c", str(at / "config.json")], addresses, at) as server:

@@ -6,6 +6,7 @@ The Go generator is used where it is available, and the Python one otherwise. Bo
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import shutil
@@ -110,17 +111,19 @@ def generator() -> tuple[list[str], str]:
     """
     if not SOURCE.is_dir():
         return _python(), "the sources of the compiled generator are in relay's repository only"
-    sources = [*SOURCE.glob("*.go"), SOURCE / "go.mod"]
-    if BINARY.exists() and all(each.stat().st_mtime <= BINARY.stat().st_mtime for each in sources):
-        return [str(BINARY)], ""
+    # The program is named after its sources, so that checkouts of different revisions can share a build directory.
+    sources = b"".join(each.read_bytes() for each in sorted([*SOURCE.glob("*.go"), SOURCE / "go.mod"]))
+    program = BINARY.with_name(f"{BINARY.name}-{hashlib.sha256(sources).hexdigest()[:12]}")
+    if program.exists():
+        return [str(program)], ""
     go = shutil.which("go") or shutil.which("go", path="/usr/local/go/bin")
     if go is None:
         return _python(), "Go is not installed"
     BINARY.parent.mkdir(exist_ok=True)
-    built = subprocess.run([go, "build", "-o", str(BINARY), "."], cwd=SOURCE, capture_output=True, text=True)
+    built = subprocess.run([go, "build", "-o", str(program), "."], cwd=SOURCE, capture_output=True, text=True)
     if built.returncode:
         return _python(), f"go build failed: {built.stderr.strip()[:300]}"
-    return [str(BINARY)], ""
+    return [str(program)], ""
 
 
 def go_program(module: str, version: str) -> Path:

@@ -1,0 +1,357 @@
+"""Starts relay and its peers as they would be deployed, for the production comparison.
+
+Each server has a ``wss`` listener and a plain ``tcp`` one, as far as its rows need them, and authenticates clients on
+both. All listen only on loopback and share the server core.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import http.server
+import json
+import secrets
+import socket
+import subprocess
+import sys
+import threading
+import time
+import urllib.request
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from pathlib import Path
+from typing import Any
+
+import attrs
+import credentials
+import jwt
+import peers
+
+from relay.bench.certificates import make_certificate
+from relay.bench.load import LoadFailed
+from relay.bench.ports import free_port
+from relay.bench.server import START_S, Server, folder
+
+ROOT = Path(__file__).parent.parent
+LOCAL = "127.0.0.1"
+RATE_LIMIT = 10_000_000
+"""Frames per second for each session. The limit is enforced but never reached."""
+MQTT_USERS = 100
+RELAY_DIALECTS = {"wss": "relay-json-sdk", "tcp": "relay-sdk"}
+
+
+@attrs.frozen
+class Deployment:
+    """One server, or the nodes of a cluster.
+
+    Attributes:
+        dialects: The load generator's dialect for each transport.
+        ca: The path of the servers' certificate.
+        issue: Returns a user's token, or is None if clients are anonymous.
+    """
+
+    name: str
+    version: str
+    servers: Sequence[Server]
+    dialects: dict[str, str]
+    ca: str = ""
+    issue: credentials.Issue | None = None
+
+    def address(self, transport: str) -> str:
+        """Return the URLs of all nodes, joined by commas."""
+        return ",".join(server.addresses[transport] for server in self.servers)
+
+
+def wait_until(condition: Callable[[], object], what: str) -> None:
+    """Poll until ``condition`` is true. Raises ``LoadFailed`` after ``START_S``."""
+    deadline = time.monotonic() + START_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise LoadFailed(f"timed out waiting for {what}")
+        time.sleep(0.01)
+
+
+def open_url(url: str) -> Any:
+    """Send a GET request directly, even if the environment names a proxy."""
+    return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=START_S)
+
+
+def responds(url: str) -> bool:
+    """Return whether a GET request succeeds."""
+    try:
+        open_url(url).close()
+    except OSError:
+        return False
+    return True
+
+
+# --- relay ------------------------------------------------------------------------------------------------------------
+
+
+def relay_command(source: Path, config: Path) -> list[str]:
+    """Return the equivalent of ``relay run`` for any checkout, with the plugins in ``bench/peers`` on the path."""
+    path = f"PYTHONPATH={source}:{ROOT / 'bench' / 'peers'}"
+    return ["env", path, sys.executable, "-c", "from relay.cli.main import main; main()", "run", f"--config={config}"]
+
+
+@contextlib.contextmanager
+def relay(nodes: int = 1, production: bool = True, **sections: Any) -> Iterator[Deployment]:
+    """Run relay with default settings, apart from its listeners and two kinds of history.
+
+    Args:
+        production: Whether to require tokens and enforce a rate limit. Without them, this is the plain case.
+        sections: Further sections of the configuration.
+    """
+    issuer = credentials.RelayIssuer()
+    links = {number: free_port() for number in range(1, nodes + 1)}
+    with ExitStack() as stack:
+        shared = stack.enter_context(folder())
+        certificate, key = make_certificate(str(shared))
+        servers = []
+        for number, link in links.items():
+            directory = stack.enter_context(folder())
+            ports = {"wss": free_port(), "tcp": free_port(), "http": free_port()}
+            listeners = {
+                "wss": {"protocols": ["http", "websocket"], "tls": {"certificate": certificate, "key": key}},
+                "tcp": {"protocols": ["relay", "mqtt"]},
+                "http": {"protocols": ["admin"]},
+            }
+            config = {
+                "data": str(directory / "data"),
+                "listeners": [
+                    {"name": name, "address": f"tcp:{port}:interface={LOCAL}", **listeners[name]}
+                    for name, port in ports.items()
+                ],
+                "channels": [
+                    {"pattern": "durable.**", "history": {"kind": "durable", "messages_max": 10_000}},
+                    {"pattern": "memory.**", "history": {"kind": "memory"}},
+                ],
+                "timing": {"drain_s": 0.0, "unready_s": 0.0, "handover_s": 0.0, "close_timeout_s": 0.2},
+                "log": {"level": "warn"},
+                **sections,
+            }
+            if production:
+                config |= {"auth": issuer.settings(shared), "limits": {"frames_per_s_max": RATE_LIMIT}}
+            if nodes > 1:
+                config["cluster"] = {
+                    "name": "bench",
+                    "node": number,
+                    "listen": f"tcp:{link}:interface={LOCAL}",
+                    "peers": [{"node": node, "address": f"tcp:{LOCAL}:{port}"} for node, port in links.items()],
+                    "secret": "b" * 32,
+                }
+            (directory / "relay.json").write_text(json.dumps(config))
+            urls = {name: f"{name}://{LOCAL}:{port}" + "/ws" * (name == "wss") for name, port in ports.items()}
+            command = relay_command(ROOT, directory / "relay.json")
+            servers.append(stack.enter_context(Server(command, urls, directory, pinned="workers" not in sections)))
+        for server in servers:
+            wait_until(functools.partial(responds, server.addresses["http"] + "/readyz"), "relay to be ready")
+        issue = issuer.token if production else None
+        yield Deployment("relay", peers.commit(), servers, RELAY_DIALECTS, certificate, issue)
+
+
+def relay_with_plugin(name: str, production: bool) -> AbstractContextManager[Deployment]:
+    """Run relay with a plugin from ``bench/peers/relay_plugins.py``."""
+    return relay(production=production, handlers={"plugins": [f"relay_plugins:{name}"]})
+
+
+@contextlib.contextmanager
+def relay_with_sampling() -> Iterator[Deployment]:
+    """Run the plain case with OpenTelemetry at its default sampling rate, and a collector that discards the spans."""
+    exported = threading.Event()
+
+    class Collector(http.server.BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            exported.set()
+            self.send_response_only(200)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+    with http.server.HTTPServer((LOCAL, 0), Collector) as collector:
+        threading.Thread(target=collector.serve_forever, daemon=True).start()
+        try:
+            tracing = {"url": f"http://{LOCAL}:{collector.server_port}/v1/traces"}
+            with relay(production=False, tracing=tracing) as deployment:
+                yield deployment
+        finally:
+            collector.shutdown()
+    if not exported.is_set():
+        raise LoadFailed("relay exported no spans, so the cost of tracing was not measured")
+
+
+@contextlib.contextmanager
+def relay_with_live_trace() -> Iterator[Deployment]:
+    """Run the plain case with an open live trace of a channel that the load does not use."""
+    with (
+        relay(production=False, api={"this_machine": "read"}) as deployment,
+        open_url(deployment.address("http") + "/api/v1/trace?channel=other"),
+    ):
+        yield deployment
+
+
+# --- peers ------------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def nats(nodes: int = 1, jetstream: str | None = None, production: bool = True) -> Iterator[Deployment]:
+    """Run nats-server in operator mode, with monitoring. Routes use TLS, because relay's links are encrypted too.
+
+    Args:
+        jetstream: If not None, enables JetStream with these further settings, and creates a stream with a replica on
+            every node.
+        production: Whether to require tokens.
+    """
+    program = peers.go_program("github.com/nats-io/nats-server/v2", peers.NATS)
+    operator = credentials.NatsOperator()
+    routes = [f"{LOCAL}:{free_port()}" for _ in range(nodes)]
+    with ExitStack() as stack:
+        certificate, key = make_certificate(str(stack.enter_context(folder())))
+        tls = f'cert_file: "{certificate}", key_file: "{key}", timeout: 10'
+        authentication = operator.settings(jetstream is not None) if production else ""
+        servers = []
+        for number, route in enumerate(routes):
+            directory = stack.enter_context(folder())
+            hosts = {name: f"{LOCAL}:{free_port()}" for name in ("wss", "tcp", "http")}
+            lines = [
+                f'server_name: n{number}\nlisten: "{hosts["tcp"]}"\nhttp: "{hosts["http"]}"',
+                f'websocket {{ listen: "{hosts["wss"]}", tls {{ {tls} }} }}',
+                authentication,
+            ]
+            if nodes > 1:
+                others = json.dumps([f"nats://{other}" for other in routes if other != route])
+                secured = f'tls {{ {tls}, ca_file: "{certificate}" }}'
+                lines.append(f'cluster {{ name: bench, listen: "{route}", routes: {others}, {secured} }}')
+            if jetstream is not None:
+                lines.append(f'jetstream {{\nstore_dir: "{directory}"\n{jetstream}\n}}')
+            (directory / "nats.conf").write_text("\n".join(lines) + "\n")
+            urls = {name: f"{name}://{host}" for name, host in hosts.items()}
+            servers.append(stack.enter_context(Server([str(program), "-c", "nats.conf"], urls, directory)))
+        for server in servers:
+            wait_until(functools.partial(_has_routes, server, nodes - 1), "nats-server's routes")
+            wait_until(functools.partial(responds, server.addresses["http"] + "/healthz"), "nats-server to be healthy")
+        if jetstream is not None:
+            wait_until(lambda: _create_stream(servers[0], operator.admin_token(), nodes), "JetStream's stream")
+        name = "nats-server" if jetstream is None else "JetStream"
+        dialects = {"wss": "nats", "tcp": "nats"}
+        yield Deployment(name, peers.NATS, servers, dialects, certificate, operator.token if production else None)
+
+
+def _has_routes(server: Server, others: int) -> bool:
+    with open_url(server.addresses["http"] + "/routez") as response:
+        return len({route["remote_id"] for route in json.load(response)["routes"]}) == others
+
+
+def _create_stream(server: Server, token: str, replicas: int) -> bool:
+    """Create the stream. Return False if JetStream is not ready yet, and raise ``LoadFailed`` for other errors."""
+    body = json.dumps({**peers.STREAM, "num_replicas": replicas})
+    request = f"PUB $JS.API.STREAM.CREATE.{peers.STREAM['name']} created {len(body)}\r\n{body}"
+    with socket.create_connection((LOCAL, int(server.addresses["tcp"].rpartition(":")[2])), 3) as connection:
+        connect = json.dumps({"verbose": False, "jwt": token})
+        connection.sendall(f"CONNECT {connect}\r\nSUB created 1\r\n{request}\r\n".encode())
+        try:
+            response = next((line for line in connection.makefile() if line.startswith(("{", "-ERR"))), "")
+        except TimeoutError:
+            return False  # requests go unanswered during an election
+    if not response.startswith("{"):
+        raise LoadFailed(f"nats-server rejected the request for a stream: {response}")
+    error = json.loads(response).get("error")
+    # 10005: too few nodes have joined; 10008: there is no leader.
+    if error and error.get("err_code") not in (10005, 10008):
+        raise LoadFailed(f"JetStream did not create the stream: {error}")
+    return not error
+
+
+@contextlib.contextmanager
+def centrifugo() -> Iterator[Deployment]:
+    """Run Centrifugo with its memory engine, JWTs and metrics, and without its usage statistics."""
+    program = peers.go_program("github.com/centrifugal/centrifugo/v6", peers.CENTRIFUGO)
+    port, secret = free_port(), secrets.token_hex(32)
+    with folder() as directory:
+        certificate, key = make_certificate(str(directory))
+        tls = {"enabled": True, "cert_pem": certificate, "key_pem": key}
+        allowed = ("allow_subscribe_for_client", "allow_publish_for_client", "allow_user_limited_channels")
+        config = {
+            "http_server": {"address": LOCAL, "port": port, "tls": tls},
+            "client": {"token": {"hmac_secret_key": secret}},
+            "channel": {"without_namespace": dict.fromkeys(allowed, True)},
+            "prometheus": {"enabled": True},
+            "usage_stats": {"disabled": True},
+            "log": {"level": "warn"},
+        }
+        (directory / "config.json").write_text(json.dumps(config))
+        urls = {"wss": f"wss://{LOCAL}:{port}/connection/websocket"}
+
+        def issue(user: str) -> str:
+            return jwt.encode({"sub": user, "exp": credentials.expiry()}, secret)
+
+        with Server([str(program), "-c", "config.json"], urls, directory) as server:
+            yield Deployment("Centrifugo", peers.CENTRIFUGO, [server], {"wss": "centrifuge"}, certificate, issue)
+
+
+@contextlib.contextmanager
+def mosquitto() -> Iterator[Deployment]:
+    """Run Mosquitto with passwords and an access list. Its rules are literal, which is faster than patterns."""
+    program = peers.executable("mosquitto")
+    port, password, users = free_port(), secrets.token_hex(16), credentials.user_names(MQTT_USERS)
+    with folder() as directory:
+        files = {
+            "passwords": "".join(f"{user}:{password}\n" for user in users),
+            "acl": "".join(f"user {user}\ntopic write user/+\ntopic read user/{user}\n" for user in users),
+            "mosquitto.conf": f"listener {port} {LOCAL}\npassword_file {directory}/passwords\n"
+            f"acl_file {directory}/acl\nlog_type error\nset_tcp_nodelay true\n",
+        }
+        for name, text in files.items():
+            (directory / name).write_text(text)
+        subprocess.run([peers.executable("mosquitto_passwd"), "-U", "passwords"], cwd=directory, check=True)
+        for path in (directory, *directory.iterdir()):
+            path.chmod(0o755)  # when started as root, Mosquitto switches to another user
+        with Server([program, "-c", "mosquitto.conf"], {"tcp": f"tcp://{LOCAL}:{port}"}, directory) as server:
+            version = peers.mosquitto_version(program)
+            yield Deployment("Mosquitto", version, [server], {"tcp": "mqtt"}, issue=lambda user: password)
+
+
+STARTERS: dict[str, Callable[[], AbstractContextManager[Deployment]]] = {
+    "relay": relay,
+    "relay-cluster": lambda: relay(nodes=3),
+    "relay-gc": lambda: relay_with_plugin("PauseRecorder", production=True),
+    "relay-plain": lambda: relay(production=False),
+    "relay-sampling": relay_with_sampling,
+    "relay-live-trace": relay_with_live_trace,
+    "relay-hook": lambda: relay_with_plugin("OtherChannelHook", production=False),
+    "relay-workers": lambda: relay(production=False, workers=2),
+    "nats": nats,
+    "nats-plain": lambda: nats(production=False),
+    "nats-cluster": lambda: nats(nodes=3),
+    "jetstream": lambda: nats(jetstream=""),
+    "jetstream-synced-cluster": lambda: nats(nodes=3, jetstream="sync_interval: always"),
+    "centrifugo": centrifugo,
+    "mosquitto": mosquitto,
+}
+
+
+class Pool:
+    """Starts each deployment on first use, and keeps it running for later rows.
+
+    Attributes:
+        versions: The name and version of each program that has been started.
+    """
+
+    def __init__(self) -> None:
+        self.versions: set[str] = set()
+        self._running: dict[str, tuple[Deployment, ExitStack]] = {}
+
+    def get(self, name: str) -> Deployment:
+        """Return the deployment with this name in ``STARTERS``."""
+        if name not in self._running:
+            stack = ExitStack()
+            deployment = stack.enter_context(STARTERS[name]())
+            self._running[name] = deployment, stack
+            self.versions.add(f"{deployment.name} {deployment.version}")
+        return self._running[name][0]
+
+    def stop(self, keep: Sequence[str] = ()) -> None:
+        """Stop all deployments except those in ``keep``."""
+        with ExitStack() as stopping:
+            for name in [name for name in self._running if name not in keep]:
+                stopping.push(self._running.pop(name)[1])

@@ -1,0 +1,294 @@
+"""The plain case of ``bench/compare``: no TLS, tokens or rate limit, and each workload against many servers."""
+
+# ruff: noqa: RUF001 - signs that belong into a table
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import datetime
+import statistics
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import attrs
+import jwt
+import peers
+import report
+import targets
+from peers import Peer
+from targets import Durable, Figures, middle, p, per_core, rate, ratios, short
+
+from relay.bench import durable
+from relay.bench import load as generator
+from relay.bench.load import Load, LoadFailed, Result
+from relay.bench.server import JWT_SECRET, Server, node, resident_bytes
+from relay.bench.workloads import loads
+from relay.core.fastpath import extension as compiled
+
+EVERYBODY = (
+    "relay", "relay-ws", "relay-wamp", "relay-mqtt", "relay-centrifuge", "relay-epoll", "nats", "mosquitto",
+    "centrifugo", "crossbar", "socketify", "socket.io",
+)  # fmt: skip
+USUAL = ("relay", "relay-ws", "relay-mqtt", "relay-centrifuge", "nats", "jetstream", "mosquitto", "centrifugo", "bare")
+USUAL_ROWS = ("fan-out", "one-to-one", "rpc", "echo", "stored", "idle")
+PAGE_ROWS = ("fan-out", "one-to-one", "rpc", "echo")
+"""The rows in the manual. It compares durable publishing separately, with each of JetStream's sync settings."""
+WARMUP_S = 0.2
+IDLE_CONNECTIONS = 5000
+IDLE_FIRST = 200
+
+
+@attrs.frozen
+class Row:
+    """One workload against some peers; ``base`` is the one that ratios are taken to. ``longer``: it takes so many
+    times ``--seconds``."""
+
+    name: str
+    title: str
+    peers: tuple[str, ...]
+    base: str
+    load: Callable[[Peer], Load]
+    longer: int = 1
+
+
+def one(workload: str, **given: object) -> Callable[[Peer], Load]:
+    """A workload of ``relay bench`` for any peer."""
+    return lambda peer: loads(workload, peer.address, dialect=peer.dialect, **given)[0]
+
+
+def sessions(peer: Peer) -> Load:
+    """A storm of sessions with a token, for who takes one."""
+    if peer.dialect != peers.SDK:
+        return loads("connect", peer.address, dialect=peer.dialect)[0]
+    # Without resume: the connections are dropped, and the node would keep all their sessions.
+    token = jwt.encode({"sub": "u", "exp": int(time.time()) + 3600}, JWT_SECRET)
+    return loads("connect", peer.address, dialect="relay", token=token)[0]
+
+
+def one_way(peer: Peer) -> Load:
+    """1000 messages a second: pushes, or echoes where there is nothing else."""
+    if peer.dialect == "bare":
+        return Load("echo", peer.address, "bare", connections=50, rate=1000.0)
+    return Load("push", peer.address, peer.dialect, connections=50, rate=1000.0)
+
+
+ROWS = (
+    Row("fan-out", "Fan-out to 1,000 subscribers, 20 publications per write", EVERYBODY, "nats", one("fan-out")),
+    Row("paced", "Fan-out to 1,000 subscribers, 20 publications a second", EVERYBODY, "nats", one("fan-out-paced")),
+    Row("one-to-one", "One-to-one, 200 pairs, 50 in flight",
+        tuple(each for each in EVERYBODY if "centrifug" not in each), "nats", one("one-to-one")),
+    Row("rpc", "RPC between clients, 64 in flight",
+        ("relay", "relay-ws", "relay-wamp", "relay-wamp-ws", "relay-epoll", "nats", "crossbar", "crossbar-ws"),
+        "nats", one("rpc")),
+    Row("echo", "Calls to a handler, 100 connections, one in flight each, 581 bytes",
+        ("relay", "relay-ws", "relay-epoll", "bare"), "bare", one("echo")),
+    # JetStream syncs each, and answers when it is through all that wait.
+    Row("stored", "durable publications of 200 bytes, each answered when it is synced; 100 publishers, 1000 in flight",
+        ("relay", "jetstream"), "jetstream", one("durable", window=1000), 3),
+    Row("latency", "one way at 1000 messages a second", ("relay", "relay-epoll", "nats", "bare"), "bare", one_way),
+    Row("sessions", "sessions accepted, WebSocket, HS256 JWT", ("relay-jwt", "autobahn"), "autobahn", sessions),
+)  # fmt: skip
+ALL_ROWS = (*(row.name for row in ROWS), "idle", "start", "durable")
+
+
+def measure(
+    row: Row, there: dict[str, Peer], rounds: int, seconds: float, missing: dict[str, str]
+) -> dict[str, list[Result]]:
+    """``rounds`` results for each peer, interleaved."""
+    found: dict[str, list[Result]] = {name: [] for name in row.peers if name in there}
+    for number in range(rounds):
+        for name in list(found):
+            peer = there[name]
+            asked = attrs.evolve(row.load(peer), seconds=seconds * row.longer, warmup=WARMUP_S)
+            try:
+                result = generator.run(asked, peer.server.pid)
+            except LoadFailed as error:
+                missing[f"{peer.name} in {row.name}"] = str(error)
+                del found[name]
+                continue
+            if result.errors or not result.count:
+                missing[f"{peer.name} in {row.name}"] = result.first_error or "nothing arrived"
+                del found[name]
+                continue
+            found[name].append(result)
+            cpu = f"{result.cpu_us:8.2f} µs" if result.cpu_us is not None else ""
+            print(f"{row.name:12} {number + 1}/{rounds}  {peer.name:28} {result.rate:12,.0f}/s {cpu}", flush=True)
+    return {name: results for name, results in found.items() if results}
+
+
+def show(row: Row, found: dict[str, list[Result]], there: dict[str, Peer]) -> str:
+    """The table of one workload."""
+    base = found.get(row.base, [])
+    lines = []
+    for name, results in sorted(found.items(), key=lambda each: -statistics.median(map(per_core, each[1]))):
+        limited = sum(each.generator_is_limit for each in results)
+        lines.append(
+            (
+                there[name].name + (" *" if limited else ""),
+                middle([each.rate for each in results]),
+                middle([each.cpu_us or 0.0 for each in results]),
+                middle(ratios(results, base, rate)) if base else "–",
+                middle(ratios(results, base, per_core)) if base else "–",
+                " / ".join(short(statistics.median(map(p(each), results)) / 1000) for each in ("p50", "p99")),
+                short(statistics.median(each.ceiling for each in results)),
+            )
+        )
+    name = there[row.base].name if row.base in there else row.base
+    head = (
+        "server",
+        "a second",
+        "µs of CPU each",
+        f"rate ÷ {name}",
+        "per CPU second ÷ it",
+        "p50 / p99 ms",
+        "generator's ceiling",
+    )
+    return f"### {row.title}\n\n{report.table(head, lines)}"
+
+
+def summary(figures: Figures, there: dict[str, Peer]) -> str:
+    """Return the table for the manual."""
+    lines = []
+    for row in (each for each in ROWS if each.name in PAGE_ROWS):
+        found = figures[row.name]
+        lines.append((f"**{row.title}**", "", "", "", ""))
+        for name, results in sorted(found.items(), key=lambda each: -statistics.median(map(per_core, each[1]))):
+            lines.append(
+                (
+                    there[name].name + " *" * any(each.generator_is_limit for each in results),
+                    short(statistics.median(map(rate, results))),
+                    short(statistics.median(each.cpu_us or 0.0 for each in results)),
+                    "1" if name == row.base else middle(ratios(results, found[row.base], per_core)),
+                    short(statistics.median(map(p("p99"), results)) / 1000),
+                )
+            )
+    return report.table(("Workload and server", "Per second", "µs", "Ratio", "p99, ms"), lines)
+
+
+def memory_summary(memory: dict[str, list[float]], there: dict[str, Peer]) -> str:
+    """Return the manual's sentence about idle connections."""
+    names = {name: peer.name for name, peer in there.items()} | {"relay": "relay (WebSocket)"}
+    sizes = "; ".join(f"{names[name]} {statistics.median(values) / 1024:.1f}" for name, values in memory.items())
+    return report.paragraph(f"Memory per idle connection, in KiB, with {IDLE_CONNECTIONS:,} connections: {sizes}.")
+
+
+def idle_bytes(server: Server, transport: str, dialect: str) -> float:
+    """Of one idle connection to a fresh node of relay's."""
+    address = server.addresses[transport]
+    generator.run(Load("idle", address, dialect, connections=IDLE_FIRST, seconds=0.2, warmup=0.1), server.pid)
+    before = resident_bytes(server.pid)
+    load = Load("idle", address, dialect, connections=IDLE_CONNECTIONS, seconds=0.5, warmup=0.5)
+    result = generator.run(load, server.pid)
+    assert result.resident_bytes is not None
+    return (result.resident_bytes - before) / IDLE_CONNECTIONS
+
+
+def idle(there: dict[str, Peer], rounds: int) -> dict[str, list[float]]:
+    """Bytes of resident memory for one idle connection, each round against a server of its own for relay."""
+    found: dict[str, list[float]] = {}
+    for _ in range(min(rounds, 3)):
+        with node("uv") as server:
+            found.setdefault("relay", []).append(idle_bytes(server, "ws", peers.SDK))
+        with node("uv") as server:
+            found.setdefault("relay-centrifuge", []).append(idle_bytes(server, "centrifuge", "centrifuge"))
+    for name in ("nats", "mosquitto", "centrifugo", "socketify", "socket.io"):
+        if name in there:
+            peer = there[name]
+            before = resident_bytes(peer.server.pid)
+            load = Load("idle", peer.address, peer.dialect, connections=IDLE_CONNECTIONS, seconds=0.5, warmup=0.5)
+            with contextlib.suppress(LoadFailed):
+                result = generator.run(load, peer.server.pid)
+                found[name] = [((result.resident_bytes or 0) - before) / IDLE_CONNECTIONS]
+    return found
+
+
+def starts(rounds: int) -> list[float]:
+    """Seconds from starting a node to its first accepted connection."""
+    found = []
+    for _ in range(rounds):
+        with node("uv") as server:
+            found.append(server.start_s)
+    return found
+
+
+def durable_publish(rounds: int) -> Durable:
+    """Publications of 200 bytes that are answered when they are on the disk, beside bare commits as large."""
+    with node("uv") as server:
+        found = durable.measure(server, "tcp", rounds * durable.ROUND_S, 200)
+    by_name = {each.name: each for each in found}
+    return by_name[durable.MANY], by_name[durable.ONE]
+
+
+def method(asked: argparse.Namespace, busy: float) -> str:
+    """How it was measured."""
+    command = f"bench/compare --rounds {asked.rounds} --seconds {asked.seconds:g}" + " --all" * asked.all
+    command += "".join(f" --{name} {getattr(asked, name)}" for name in ("only", "peers") if getattr(asked, name))
+    return (
+        f"`{command}`, {datetime.date.today()}, {report.machine()}, "
+        f"{'without' if compiled.prepare is None else 'with'} "
+        "relay's compiled code. Loopback, no TLS, bodies of 128 bytes; each server on one core, the compiled generator "
+        "of `bench/load` on the other. Clients of relay's protocol behave as its SDKs do: their sessions can be "
+        "resumed, they confirm what they have got, and each call has a deadline. nats-server is spoken to over TCP in "
+        "all rows, and keeps nothing for a resume. JetStream has one stream on the disk and `sync_interval: always`, "
+        "by which it syncs each publication; relay syncs all that wait at once. The durable channels have no members. "
+        "Medians of interleaved rounds, with the smallest and largest; ratios are taken within a round. Where a rate "
+        "and a ratio by processor time say different things, the server waited for the generator, the disk or its "
+        f"core: the column per CPU second is what a busy core would give. All cores together were busy {busy:.0%} of "
+        "the time. An asterisk: the generator was busy over 90 % of the time, and the rate may be its own."
+    )
+
+
+def run(asked: argparse.Namespace, wanted: Sequence[str], update_manual: bool) -> dict[str, Any]:
+    """Measure the rows in ``wanted`` and print their tables.
+
+    Returns:
+        The raw results. Under ``failed`` are the measurements that could not be taken on a server that was running.
+    """
+    missing: dict[str, str] = {}
+    figures: Figures = {}
+    tables = []
+    usual = not (asked.peers or asked.all) and set(wanted) <= set(USUAL_ROWS)
+    with contextlib.ExitStack() as stack:
+        there = peers.started(stack, missing, USUAL if usual else asked.peers.split(",") if asked.peers else ())
+        there = {name: peer for name, peer in there.items() if name in USUAL or not usual}
+        unavailable = set(missing)
+        busy = report.busy_share()
+        for row in ROWS:
+            if row.name in wanted:
+                figures[row.name] = measure(row, there, asked.rounds, asked.seconds, missing)
+                tables.append(show(row, figures[row.name], there))
+        memory = idle(there, asked.rounds) if "idle" in wanted else {}
+        versions = sorted({f"{peer.name.partition(' (')[0]} {peer.version}" for peer in there.values()})
+    start = starts(asked.rounds) if "start" in wanted else []
+    kept = durable_publish(asked.rounds) if "durable" in wanted else None
+    now = report.busy_share()
+    text = [
+        "## relay and others",
+        method(asked, (now[0] - busy[0]) / max(1, now[1] - busy[1])),
+        f"Versions: {'; '.join(versions)}.",
+        "### What must be reached",
+        targets.ahead(figures, memory),
+    ]
+    if further := list(targets.further(figures, memory, start, kept)):
+        text.append(report.table(("figure", "target", "measured", ""), further))
+    text += tables
+    if memory:
+        lines = [(there[name].name, f"{statistics.median(values) / 1024:.1f}") for name, values in memory.items()]
+        text += ["### Memory of an idle connection", report.table(("server", "KiB"), lines)]
+        text.append(f"{IDLE_CONNECTIONS} connections; relay's are WebSockets with a session that can be resumed.")
+    if missing:
+        text += ["### Missing", *(f"- **{name}**: {reason}" for name, reason in missing.items())]
+    page = "\n\n".join(text)
+    print("\n" + page)
+    raw = {row: {name: [each.as_json() for each in found[name]] for name in found} for row, found in figures.items()}
+    if update_manual and usual:
+        if missing or compiled.prepare is None:
+            print("\nThe manual was not updated: it needs all of the default servers, and relay's C extensions.")
+        else:
+            command = f"bench/compare --only plain --rounds {asked.rounds} --seconds {asked.seconds:g}"
+            conditions = report.paragraph(f"`{command}`, {report.machine()}. Versions: {'; '.join(versions)}.")
+            report.write("compare", conditions, summary(figures, there), memory_summary(memory, there))
+    failed = {name: reason for name, reason in missing.items() if name not in unavailable}
+    return {"figures": raw, "memory": memory, "start": start, "failed": failed}

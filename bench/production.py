@@ -1,0 +1,289 @@
+"""The rows of the production comparison: their workloads, what each is compared with, and their targets.
+
+docs/internals/benchmarks.md describes the method.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+import attrs
+import footprint
+import rounds
+from deployments import Deployment, Pool
+from figures import Figure, Target
+from rounds import Generator, Round
+
+from relay.bench.load import LoadFailed
+from relay.bench.server import cpu_s
+
+WARMUP_S = 0.05
+INTEREST_S = 0.5
+"""The time allowed for subscriptions to reach other nodes or workers."""
+PLACEMENT_ATTEMPTS = 20
+PYTHON_CLIENTS = (sys.executable, str(Path(__file__).parent / "peers" / "python_clients.py"))
+
+Options = Mapping[str, object]
+
+# Options for bench/load. ``users`` is the number of tokens that the workload needs.
+COMMON = {"json": True, "channel": "room", "procedure": "service.echo"}
+STREAM = {"workload": "bursts", "connections": 1, "window": 64, "users": 2}
+FAN_OUT = {"workload": "bursts", "connections": 1000, "window": 20, "users": 1001}
+PAIRS = {"workload": "push", "connections": 200, "window": 50, "users": 400}
+ROOMS = {"workload": "rooms", "connections": 500, "members": 10, "window": 20, "users": 500}
+CALLS = {"workload": "rpc", "connections": 1, "window": 64, "users": 2}
+DURABLE = {
+    "workload": "store", "connections": 100, "window": 1000, "payload": 200, "channel": "durable", "channels": 10,
+    "users": 100,
+}  # fmt: skip
+MQTT_PAIRS = {"workload": "push", "dialect": "mqtt", "connections": 50, "window": 50, "users": 100}
+HANDSHAKES = {"workload": "join", "connections": 10_000, "members": 10, "window": 16, "users": 10_000}
+ACK = {"ack": True}
+SIZES = {"1k": ("1 KiB", {"payload": 1024}), "16k": ("16 KiB", {"payload": 16_384, "window": 16})}
+
+
+@attrs.frozen
+class Settings:
+    """The command-line options that affect measurements."""
+
+    rounds: int
+    seconds: float
+    baseline: str
+    sessions: int
+
+
+@attrs.frozen
+class Side:
+    """One side of a comparison.
+
+    Attributes:
+        deployment: A name in ``deployments.STARTERS``.
+        options: Options for the generator, in addition to the row's.
+        label: Replaces the deployment's name in the results.
+        workers: If not 0, the clients reconnect until they are spread over exactly this many of the node's workers.
+    """
+
+    deployment: str
+    options: Options = attrs.field(factory=dict)
+    label: str = ""
+    workers: int = 0
+
+
+@attrs.frozen
+class Comparison:
+    """A row that runs one workload on two sides, in interleaved rounds.
+
+    The result is relay's work per CPU second as a multiple of the baseline's. If the target is an upper bound, it is
+    the reciprocal: relay's cost as a multiple of the baseline's.
+
+    Attributes:
+        longer: Multiplies the length of a round and of its warm-up, for workloads with a long latency.
+        client: A program to run instead of ``bench/load``. Its own CPU time is measured instead of the server's.
+    """
+
+    name: str
+    title: str
+    options: Options
+    target: Target | None
+    relay: Side = Side("relay")
+    baseline: Side = Side("nats")
+    transport: str = "wss"
+    longer: int = 1
+    client: Sequence[str] = ()
+
+    @property
+    def deployments(self) -> tuple[str, ...]:
+        """The names of the deployments that this row uses."""
+        return self.relay.deployment, self.baseline.deployment
+
+    def measure(self, pool: Pool, settings: Settings) -> list[Figure]:
+        """Run all rounds. Raises ``LoadFailed``."""
+        results: tuple[list[Round], list[Round]] = [], []
+        with (
+            self._connected(pool, self.relay, settings, 0) as ours,
+            self._connected(pool, self.baseline, settings, 1) as theirs,
+        ):
+            for number in range(settings.rounds):
+                turns = list(zip((ours, theirs), results, strict=True))
+                for generator, found in reversed(turns) if number % 2 else turns:
+                    found.append(generator.run_round())
+        for side, found in zip((self.relay, self.baseline), results, strict=True):
+            if {**self.options, **side.options}.get("ack") and not all(each.acknowledged for each in found):
+                raise LoadFailed(f"{side.deployment} did not acknowledge the publications")
+        return [self.figure(*results, self.baseline.label or pool.get(self.baseline.deployment).name)]
+
+    def figure(self, ours: Sequence[Round], theirs: Sequence[Round], baseline: str) -> Figure:
+        """Compute the ratio within each pair of rounds."""
+        cost, base = ([self._cost_us(each) for each in found] for found in (ours, theirs))
+        as_cost = self.target is not None and self.target.at_most
+        ratios = [one / other if as_cost else other / one for one, other in zip(cost, base, strict=True)]
+        return Figure(
+            self.name, self.title, ratios, self.target,
+            _median_us(cost), f"{baseline} {_median_us(base)}",
+            details={"relay": ours, "baseline": theirs},
+        )  # fmt: skip
+
+    def _cost_us(self, result: Round) -> float:
+        return (result.generator_cpu_s if self.client else result.server_cpu_s) / result.count * 1e6
+
+    @contextlib.contextmanager
+    def _connected(self, pool: Pool, side: Side, settings: Settings, number: int) -> Iterator[Generator]:
+        """Connect a generator for one side, and run a round that is discarded."""
+        deployment = pool.get(side.deployment)
+        timing = {"seconds": settings.seconds * self.longer, "warmup": WARMUP_S * self.longer}
+        options = {**COMMON, **timing, **self.options, **side.options}
+        for name in ("channel", "procedure"):
+            options[name] = f"{options[name]}.{number}"  # both sides may use the same server
+        for _ in range(PLACEMENT_ATTEMPTS):
+            with rounds.connected(deployment, self.transport, options, self.client) as generator:
+                if len(deployment.servers) > 1 or side.workers:
+                    time.sleep(INTEREST_S)
+                before = _worker_cpu_s(deployment)
+                generator.run_round()
+                used = [now - then for now, then in zip(_worker_cpu_s(deployment), before, strict=True)]
+                if side.workers in (0, sum(each > sum(used) / 10 for each in used)):
+                    yield generator
+                    return
+        raise LoadFailed(f"the kernel never placed the clients on {side.workers} of the workers")
+
+
+def _median_us(costs: Sequence[float]) -> str:
+    median = statistics.median(costs)
+    return f"{median:,.0f} µs" if median >= 100 else f"{median:.3g} µs"
+
+
+def _worker_cpu_s(deployment: Deployment) -> tuple[float, float]:
+    """Return the CPU time of the first server's own process, and that of its children."""
+    pid = deployment.servers[0].pid
+    children = sum(cpu_s(int(child)) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
+    return cpu_s(pid) - children, children
+
+
+@attrs.frozen
+class Procedure:
+    """A row that has its own way of measuring."""
+
+    name: str
+    deployments: tuple[str, ...]
+    measure: Callable[[Pool, Settings], list[Figure]]
+
+
+Row = Comparison | Procedure
+
+
+def _sessions(pool: Pool, settings: Settings) -> list[Figure]:
+    pool.stop()  # a server that has been used has free memory to reuse
+    return footprint.sessions(pool.get("relay-gc"), pool.get("nats"), settings.sessions)
+
+
+def _bodies() -> Iterator[Row]:
+    for transport, suffix, note in (("wss", "", ""), ("tcp", "-tcp", ", TCP")):
+        for size, (text, options) in SIZES.items():
+            for name, workload in (("stream", STREAM), ("calls", CALLS)):
+                yield Comparison(
+                    f"{name}-{size}{suffix}", f"{name.title()}, {text}{note}", workload | options, Target(0.9, 1.2),
+                    transport=transport,
+                )  # fmt: skip
+
+
+def _cost(name: str, title: str, workload: Options, side: Side, most: float = 2) -> Row:
+    plain = Side("relay-plain", label="plain")
+    return Comparison(name, title, workload, Target(most, at_most=True), side, plain, "tcp")
+
+
+def _python(name: str, title: str, workload: Options, target: Target) -> Row:
+    sides = Side("relay-plain"), Side("nats-plain", label="nats-py")
+    return Comparison(name, title, workload, target, *sides, "tcp", client=PYTHON_CLIENTS)
+
+
+_CENTRIFUGO = {"baseline": Side("centrifugo")}
+_CLUSTERS = Side("relay-cluster"), Side("nats-cluster")
+_MQTT = {"baseline": Side("mosquitto"), "transport": "tcp"}
+_METADATA = Side("relay-plain", {"metadata": True})
+
+GROUPS: dict[str, Sequence[Row]] = {
+    "production": (
+        Comparison("stream", "Stream", STREAM, Target(1.2, 2)),
+        Comparison("pairs", "Pairs", PAIRS, Target(1.0, 1.3)),
+        Comparison("rooms", "Rooms", ROOMS, Target(1.25, 1.5)),
+        Comparison("calls", "Calls", CALLS, Target(1.2, 2)),
+        Comparison("broadcast", "Broadcast", FAN_OUT, None),
+    ),
+    "acknowledged": (
+        Comparison("stream-ack", "Stream, acknowledged", STREAM | ACK, Target(1.2, 2), **_CENTRIFUGO),
+        Comparison("pairs-ack", "Pairs, acknowledged", PAIRS | ACK, Target(1.2, 2), **_CENTRIFUGO),
+        Comparison("rooms-ack", "Rooms, acknowledged", ROOMS | ACK, Target(1.2, 2), **_CENTRIFUGO),
+    ),
+    "bodies": tuple(_bodies()),
+    "mqtt": (
+        Comparison("mqtt-qos0", "MQTT pairs, QoS 0, TCP", MQTT_PAIRS, Target(1.0, 1.3), **_MQTT),
+        Comparison("mqtt-qos1", "MQTT pairs, QoS 1, TCP", MQTT_PAIRS | ACK, Target(1.0, 1.3), **_MQTT),
+    ),
+    "connections": (Comparison("handshake", "Handshake, token and subscription", HANDSHAKES, Target(0.95, 1.2)),),
+    "stores": (
+        Comparison(
+            "durable-1", "Durable, one node, TCP", DURABLE, Target(0.8, 1.2),
+            baseline=Side("jetstream", label="JetStream, unsynced"), transport="tcp", longer=2,
+        ),
+        Comparison(
+            "durable-3", "Durable, three replicas, TCP", DURABLE, Target(1.0, 2), Side("relay-cluster"),
+            Side("jetstream-synced-cluster", label="JetStream, synced"), "tcp", longer=3,
+        ),
+    ),
+    "cluster": (
+        Comparison("cluster-calls", "Calls between nodes", CALLS, Target(0.7, 1.2), *_CLUSTERS),
+        Comparison("cluster-calls-tcp", "Calls between nodes, TCP", CALLS, Target(0.7, 1.2), *_CLUSTERS, "tcp"),
+    ),
+    "python": (
+        _python("python-publish", "Python client: publish", STREAM, Target(0.7, 1)),
+        _python("python-call", "Python client: call", CALLS | {"window": 50}, Target(1.0, 1.3)),
+    ),
+    "costs": (
+        _cost("metadata-stream", "Metadata: stream", STREAM, _METADATA),
+        _cost("metadata-calls", "Metadata: calls", CALLS, _METADATA),
+        _cost("history-stream", "In-memory history: stream", STREAM, Side("relay-plain", {"channel": "memory"})),
+        _cost("ack-stream", "Acknowledgements: stream", STREAM, Side("relay-plain", ACK)),
+        _cost("sampling-stream", "Sampled tracing: stream", STREAM, Side("relay-sampling")),
+        _cost("sampling-calls", "Sampled tracing: calls", CALLS, Side("relay-sampling")),
+        _cost("trace-stream", "Live trace of another channel: stream", STREAM, Side("relay-live-trace")),
+        _cost("trace-calls", "Live trace of another channel: calls", CALLS, Side("relay-live-trace")),
+        # This should cost nothing; the margin is for the variation between two processes.
+        _cost("hook-stream", "Hook on another channel: stream", STREAM, Side("relay-hook"), most=1.2),
+    ),
+    "workers": (
+        _cost("workers-same", "Two workers: calls within one", CALLS, Side("relay-workers", workers=1)),
+        _cost("workers-across", "Two workers: calls between them", CALLS, Side("relay-workers", workers=2)),
+    ),
+    "footprint": (
+        Procedure("idle-sessions", (), _sessions),
+        Procedure("start-up", (), lambda _, settings: footprint.start_up(settings.baseline, min(settings.rounds, 7))),
+    ),
+}  # fmt: skip
+ROWS = {row.name: row for rows in GROUPS.values() for row in rows}
+
+
+def select(names: Sequence[str]) -> list[Row]:
+    """Return the rows that ``names`` mentions by their own name or their group's, in the usual order."""
+    return [row for group, rows in GROUPS.items() for row in rows if group in names or row.name in names]
+
+
+def run(rows: Sequence[Row], pool: Pool, settings: Settings) -> Iterator[tuple[Row, list[Figure] | Exception]]:
+    """Measure each row, and yield it with its figures or its error. A failure does not affect the other rows."""
+    try:
+        for position, row in enumerate(rows):
+            outcome: list[Figure] | Exception
+            try:
+                outcome = row.measure(pool, settings)
+                pool.stop(keep=[name for later in rows[position + 1 :] for name in later.deployments])
+            except Exception as error:  # noqa: BLE001 - the caller reports it and exits with an error
+                outcome = error
+                with contextlib.suppress(LoadFailed):  # a consequence of the error that is being reported
+                    pool.stop()
+            yield row, outcome
+    finally:
+        pool.stop()
