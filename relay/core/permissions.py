@@ -41,7 +41,7 @@ ACTIONS: Final[tuple[Action, ...]] = get_args(Action)
 VERDICTS_MAX: Final = 512
 SHOWN_MAX: Final = 10
 """The maximum number of patterns listed in a permission error."""
-# Compiled permissions that do not contain {user} are shared between sessions.
+# Compiled permissions and rules that do not contain {user} are shared between sessions.
 SHARED_MAX: Final = 1024
 OWN_NAME: Final = "{user}"
 OWN_ROOM: Final = "{room}"
@@ -111,12 +111,15 @@ class Rule:
     def __init__(self, patterns: tuple[str, ...], user: str) -> None:
         self.all = "**" in patterns
         self._own_user = user if OWN_NAME in patterns else ""
-        segment = own_pattern(OWN_NAME, user)
-        usable = [own_pattern(each, user) for each in patterns if user or OWN_NAME not in each]
-        self._patterns = [tuple(each.split(".")) for each in dict.fromkeys(usable)]
+        usable = [
+            tuple(own_pattern(each, user).split(".")) if OWN_NAME in each else _segments(each)
+            for each in patterns
+            if user or OWN_NAME not in each
+        ]
+        self._users = self._patterns = tuple(dict.fromkeys(usable))
         # A bare {user} must match only the session's user, not another user whose name equals the escaped form.
-        escape = segment if self._own_user and segment not in patterns else None
-        self._users = [each for each in self._patterns if each != (escape,)]
+        if self._own_user and (segment := own_pattern(OWN_NAME, user)) not in patterns:
+            self._users = tuple(each for each in self._patterns if each != (segment,))
         self.none = not self._patterns
         self._verdicts: dict[str, bool] = {}
 
@@ -170,7 +173,8 @@ class Permissions:
         self.permit = permit
         self.user = user
         self.rooms = rooms
-        self.rules: dict[str, Rule] = {action: Rule(self.patterns(action), user) for action in ACTIONS}
+        common, personal = _compile(permit)
+        self.rules = common | {action: Rule(self.patterns(action), user) for action in personal} if personal else common
 
     def allows(self, action: Action, name: str) -> bool:
         """Return whether ``action`` is allowed on ``name``, which may be a pattern for subscribe and register."""
@@ -212,6 +216,27 @@ class Permissions:
 
 def _with_rooms(patterns: tuple[str, ...], rooms: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(each.replace(OWN_ROOM, room) for each in patterns for room in (rooms if OWN_ROOM in each else ("",)))
+
+
+@functools.lru_cache(maxsize=SHARED_MAX)
+def _segments(pattern: str) -> tuple[str, ...]:
+    return tuple(pattern.split("."))
+
+
+@functools.lru_cache(maxsize=SHARED_MAX)
+def _shared_rule(patterns: tuple[str, ...]) -> Rule:
+    return Rule(patterns, "")
+
+
+@functools.lru_cache(maxsize=SHARED_MAX)
+def _compile(permit: Permit) -> tuple[dict[str, Rule], tuple[Action, ...]]:
+    """Return the rules that are the same for every session with ``permit``, and the actions that have no such rule."""
+    common: dict[str, Rule] = {}
+    for action in ACTIONS:
+        patterns = getattr(permit, action)
+        if not any(OWN_NAME in each or OWN_ROOM in each for each in patterns):
+            common[action] = _shared_rule(patterns)
+    return common, tuple(action for action in ACTIONS if action not in common)
 
 
 @functools.lru_cache(maxsize=SHARED_MAX)

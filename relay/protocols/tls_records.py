@@ -4,6 +4,9 @@ Twisted reads and writes through pyOpenSSL until each direction raises ``WantRea
 buffer for every call. Together, that doubles the cost of a small message. ``FastTlsProtocol`` passes the records of an
 established connection directly to OpenSSL, and leaves handshakes, errors and closing to Twisted.
 
+OpenSSL's two memory buffers (BIOs) grow to the largest read and write, and never shrink. They are replaced with empty
+ones after the handshake and after large messages, so that an idle connection does not keep that memory.
+
 It needs ``relay/wire/_tls.c`` and pyOpenSSL's private handles. Without either, ``TlsProtocol`` is Twisted's own class.
 """
 
@@ -13,15 +16,23 @@ import struct
 from typing import Any, Final
 
 from OpenSSL import SSL
+from twisted.internet.interfaces import IDelayedCall, ITransport
+from twisted.protocols.policies import ProtocolWrapper
 from twisted.protocols.tls import TLSMemoryBIOProtocol
 from twisted.python.failure import Failure
 
 from relay.wire.speedups import decrypt, encrypt
 
+SMALL_BYTES: Final = 2048
+"""The largest read or write after which the buffers are kept."""
+SHRINK_AFTER_S: Final = 10.0
+"""How long the buffers are kept after a larger one. A busy connection grows them again this often."""
+
 _lib: Final[Any] = getattr(SSL, "_lib", None)
 _ffi: Final[Any] = getattr(SSL, "_ffi", None)
 _FUNCTIONS: Final = ("SSL_read", "SSL_write", "BIO_read", "BIO_write", "BIO_get_mem_data", "SSL_get_error")
 """The members of ``struct openssl`` in ``_tls.c``."""
+_BUFFER_FUNCTIONS: Final = ("BIO_new", "BIO_s_mem", "SSL_set_bio")
 _HANDLES: Final = ("_ssl", "_into_ssl", "_from_ssl", "_raise_ssl_error")
 
 
@@ -33,6 +44,8 @@ def function_table() -> Any:
     """Return a C array of OpenSSL's functions, or None if pyOpenSSL lacks the private attributes that we need."""
     connection = SSL.Connection(SSL.Context(SSL.TLS_SERVER_METHOD), None)
     if not all(hasattr(connection, name) for name in _HANDLES):
+        return None
+    if not all(hasattr(_lib, name) for name in _BUFFER_FUNCTIONS):
         return None
     try:
         return _ffi.new("uintptr_t[]", [_address(getattr(_lib, name)) for name in _FUNCTIONS])
@@ -49,14 +62,27 @@ class FastTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
 
     _handles: bytes | None = None
     """A ``struct handles`` of ``_tls.c``, while the direct path may be used. ``_tlsConnection`` owns its pointers."""
+    _shrink_call: IDelayedCall | None = None
+
+    def makeConnection(self, transport: ITransport) -> None:
+        """Prepare for a client's handshake.
+
+        Twisted's version also declares each of the transport's interfaces separately, and tries the handshake before
+        any data has arrived. Neither has an effect on a server.
+        """
+        self._tlsConnection = self.factory._creatorCallable(self)
+        self._appSendBuffer: list[bytes] = []
+        ProtocolWrapper.makeConnection(self, transport)
 
     def dataReceived(self, data: bytes) -> None:
         """Decrypt all complete records in ``data``, and pass their contents on in one piece."""
         if self._handles is None or self._lostTLSConnection or self.disconnecting:
             super().dataReceived(data)
-            if self._handshakeDone and not self._appSendBuffer and (tls := self._tlsConnection) is not None:
-                self._handles = struct.pack("4P", *map(_address, (_table, tls._ssl, tls._into_ssl, tls._from_ssl)))
+            if self._handshakeDone and not self._appSendBuffer and not self._lostTLSConnection:
+                self._renew_handles()
             return
+        if len(data) > SMALL_BYTES and self._shrink_call is None:
+            self._shrink_call = self.factory._clock.callLater(SHRINK_AFTER_S, self._shrink)
         plain, result = decrypt(self._handles, data)
         if result <= 0:
             self._ended(plain, result)
@@ -70,6 +96,8 @@ class FastTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
         if self._handles is None or self._lostTLSConnection or self.disconnecting:
             super().write(data)
             return
+        if len(data) > SMALL_BYTES and self._shrink_call is None:
+            self._shrink_call = self.factory._clock.callLater(SHRINK_AFTER_S, self._shrink)
         records, size = encrypt(self._handles, data)
         if size == len(data):
             self.transport.write(records)
@@ -83,7 +111,26 @@ class FastTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
     def connectionLost(self, reason: Failure) -> None:
         """Release OpenSSL's objects now, rather than in a later garbage collection."""
         self._handles = None
+        if self._shrink_call is not None:
+            self._shrink_call.cancel()
+            self._shrink_call = None
         super().connectionLost(reason)
+
+    def _shrink(self) -> None:
+        self._shrink_call = None
+        if self._handles is not None and not self._lostTLSConnection:
+            self._renew_handles()
+
+    def _renew_handles(self) -> None:
+        """Replace the buffers if they hold no data, and enable the direct path."""
+        tls = self._tlsConnection
+        if not any(_lib.BIO_get_mem_data(each, _ffi.NULL) for each in (tls._into_ssl, tls._from_ssl)):
+            fresh = _lib.BIO_new(_lib.BIO_s_mem()), _lib.BIO_new(_lib.BIO_s_mem())
+            if not all(fresh):
+                raise MemoryError
+            _lib.SSL_set_bio(tls._ssl, *fresh)  # OpenSSL owns them from now on, and frees the old ones
+            tls._into_ssl, tls._from_ssl = fresh
+        self._handles = struct.pack("4P", *map(_address, (_table, tls._ssl, tls._into_ssl, tls._from_ssl)))
 
     def _ended(self, plain: bytes, result: int) -> None:
         """Deliver the last plaintext, and handle the close or error for which ``SSL_read`` returned ``result``."""

@@ -11,13 +11,18 @@ _WORDS: Final = "token|password|passwd|secret|ticket|signature|credentials?|auth
 _SECRET_NAME: Final = re.compile(rf"{_WORDS}|key\.pem|jaas", re.IGNORECASE)
 
 # Each pattern takes linear time, because clients control some of the text.
+# It is only tried on text that contains the string before it, which is part of every match.
 _AFTER_PREFIX: Final = tuple(
-    (re.compile(pattern, re.ASCII), mask)
-    for pattern, mask in (
-        (r'(://)[^/\s"]+(?=@)', MASK),  # The user name and password in a URL.
-        (rf"""(?i)([?&](?:[\w-]{{0,30}}(?:{_WORDS}|key)|sig|auth|code)=)[^&#\s"'\\]+""", MASK),  # A query parameter.
-        (rf'(?i)((?:{_WORDS})"\s*:\s*)"(?:[^"\\]|\\.)+"?', f'"{MASK}"'),  # A member of a JSON object.
-        (r"(relay_)[\w-]{43}(?<![a-z_]{16})(?![\w-])", MASK),  # An API key, but not the name of a metric.
+    (needed, re.compile(pattern, re.ASCII), rf"\1{mask}")
+    for needed, pattern, mask in (
+        # The user name and password in a URL.
+        ("://", r'(://)[^/\s"]+(?=@)', MASK),
+        # A query parameter.
+        ("=", rf"""(?i)([?&](?:[\w-]{{0,30}}(?:{_WORDS}|key)|sig|auth|code)=)[^&#\s"'\\]+""", MASK),
+        # A member of a JSON object.
+        ('"', rf'(?i)((?:{_WORDS})"\s*:\s*)"(?:[^"\\]|\\.)+"?', f'"{MASK}"'),
+        # An API key, but not the name of a metric.
+        ("relay_", r"(relay_)[\w-]{43}(?<![a-z_]{16})(?![\w-])", MASK),
     )
 )
 _DOTTED: Final = re.compile(r"eyJ[\w-]*(\.[\w-]+\.[\w-]*)?", re.ASCII)
@@ -25,9 +30,10 @@ _DOTTED: Final = re.compile(r"eyJ[\w-]*(\.[\w-]+\.[\w-]*)?", re.ASCII)
 
 def redact(text: str) -> str:
     """Mask JSON Web Tokens, API keys, credentials in URLs, and JSON values whose key suggests a secret."""
-    for pattern, mask in _AFTER_PREFIX:
-        text = pattern.sub(rf"\1{mask}", text)
-    return _DOTTED.sub(lambda found: MASK if found[1] else found[0], text)
+    for needed, pattern, replacement in _AFTER_PREFIX:
+        if needed in text:
+            text = pattern.sub(replacement, text)
+    return _DOTTED.sub(lambda found: MASK if found[1] else found[0], text) if "eyJ" in text else text
 
 
 def redact_bytes(data: bytes) -> bytes:

@@ -6,11 +6,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from twisted.logger import ILogObserver, LogEvent, formatEvent
+from twisted.logger import ILogObserver, LogEvent
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.admin.schema.node import LineShown
+from relay.util.log_text import message_of
 from relay.util.redaction import redact
 
 LINE_CHARS_MAX: Final = 4096
@@ -38,7 +39,7 @@ class LogBuffer:
             return
         self.count += 1
         level, failure = event.get("log_level"), event.get("log_failure")
-        text = redact(formatEvent(event))
+        text = message_of(event)
         if isinstance(failure, Failure):
             text = f"{text}\n{redact(failure.getTraceback())}"
         if len(text) > LINE_CHARS_MAX:

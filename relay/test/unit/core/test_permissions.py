@@ -55,6 +55,15 @@ class CoversTests(SynchronousTestCase):
             self.assertEqual(covers(permission, wanted), expected, (permission, wanted))
 
 
+class SharingTests(SynchronousTestCase):
+    def test_only_rules_without_placeholders_are_shared(self) -> None:
+        permit = Permit(publish=("room.**",), subscribe=("room.**", "user.{user}"), push=("game.{room}",))
+        ann, bob = permissions_for(permit, "ann"), permissions_for(permit, "bob").in_rooms(("r1",))
+        self.assertEqual([each for each in ACTIONS if ann.rule(each) is not bob.rule(each)], ["subscribe", "push"])
+        self.assertEqual([each.allows("subscribe", "user.ann") for each in (ann, bob)], [True, False])
+        self.assertEqual([each.allows("push", "game.r1") for each in (bob, ann)], [True, False])
+
+
 class PermissionsTests(SynchronousTestCase):
     """A permit and a user."""
 

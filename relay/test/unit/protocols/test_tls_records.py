@@ -9,6 +9,7 @@ from OpenSSL import SSL
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import Clock
 from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
+from zope.interface import providedBy
 
 from relay.protocols import tls_records
 from relay.protocols.tls import TlsContexts
@@ -32,8 +33,9 @@ class RecordCases:
     """The same cases run against both classes, with TLS 1.2 and 1.3."""
 
     def connections(self):
+        self.clock = Clock()
         for version in (SSL.TLS1_2_VERSION, SSL.TLS1_3_VERSION):
-            factory = TLSMemoryBIOFactory(TlsContexts(self.options(), Clock()), False, Factory(), Clock())
+            factory = TLSMemoryBIOFactory(TlsContexts(self.options(), Clock()), False, Factory(), self.clock)
             application, transport = Recorder(), WireTransport(CLIENT)
             transport.protocol = self.protocol(factory, application)
             transport.protocol.makeConnection(transport)
@@ -66,6 +68,27 @@ class RecordCases:
             for payload in payloads:
                 application.transport.write(payload)
             self.assertEqual(self.received(client, transport), b"".join(payloads))
+
+    def test_pause_in_the_middle_of_a_record(self):
+        """Shrinking the buffers loses nothing, wherever the input has stopped."""
+        payload = bytes(range(251)) * 100
+        for client, application, transport in self.connections():
+            records = self.records(client, payload)
+            for at in range(0, len(records), 5000):
+                transport.feed(records[at : at + 5000])
+                application.transport.write(payload[at : at + 5000])
+                self.clock.advance(tls_records.SHRINK_AFTER_S)
+            self.assertEqual((application.data, self.received(client, transport)), (payload, payload))
+
+    def test_closing_leaves_no_timer(self):
+        for _, application, transport in self.connections():
+            application.transport.write(bytes(10_000))
+            transport.lose()
+            self.assertEqual(self.clock.getDelayedCalls(), [])
+
+    def test_wrapper_has_the_interfaces_of_its_transport(self):
+        for _, application, transport in self.connections():
+            self.assertLessEqual(set(providedBy(transport)), set(providedBy(application.transport).flattened()))
 
     def test_data_before_close_notify_is_delivered(self):
         for client, application, transport in self.connections():
@@ -116,6 +139,22 @@ class ListenerTests(RecordCases, TlsCase):
             application.transport.write(b"end")
             self.assertEqual(self.received(client, transport), payload + b"end")
             self.assertFalse(transport.ended)
+
+    def test_grown_buffers_are_released(self):
+        """A buffer that has never been written to has no memory, so its data pointer is null."""
+
+        def allocated(application):
+            tls, pointer = application.transport.getHandle(), SSL._ffi.new("char **")
+            buffers = tls._into_ssl, tls._from_ssl
+            return [SSL._lib.BIO_get_mem_data(each, pointer) == 0 and bool(pointer[0]) for each in buffers]
+
+        fast = self.protocol is tls_records.FastTlsProtocol
+        for client, application, transport in self.connections():
+            self.assertEqual(allocated(application), [not fast] * 2)
+            transport.feed(self.records(client, bytes(10_000)))
+            self.assertEqual(allocated(application), [True, not fast])
+            self.clock.advance(tls_records.SHRINK_AFTER_S)
+            self.assertEqual(allocated(application), [not fast] * 2)
 
     def test_installed_pyopenssl_has_the_handles(self):
         self.assertIsNotNone(tls_records.function_table())

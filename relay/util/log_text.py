@@ -1,0 +1,19 @@
+"""Formats the message of a log event for operators."""
+
+from __future__ import annotations
+
+from twisted.logger import LogEvent, formatEvent
+
+from relay.util.redaction import redact
+
+
+def message_of(event: LogEvent) -> str:
+    """Return the event's message as ``formatEvent`` formats it, with credentials masked."""
+    template = event.get("log_format")
+    if isinstance(template, str) and "log_flattened" not in event:
+        # Fast path: Twisted's formatter is written in Python, and would take a tenth of a session's set-up time.
+        try:
+            return redact(template.format_map(event))
+        except Exception:  # noqa: BLE001 - Twisted evaluates "{call()}", or describes what is wrong
+            return redact(formatEvent(event))
+    return redact(formatEvent(event))
