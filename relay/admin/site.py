@@ -53,6 +53,7 @@ DEMO: Final = "admin/static"
 CONSOLE_PAGES: Final = "admin/console"
 ALL_PAGES: Final = (BROWSER_CLIENT, DEMO, CONSOLE_PAGES)
 """The groups of files in ``STATIC``. Each is named after its directory, and a listener can turn it off."""
+_PACKAGE: Final = files("relay")
 
 SECURITY: Final[Headers] = [
     (b"Content-Security-Policy", b"default-src 'self'; connect-src 'self' ws: wss:; frame-ancestors 'none'"),
@@ -68,7 +69,7 @@ WEBSOCKET: Final = b'const WEBSOCKET = "./ws";'
 
 def static(name: str, websocket: str) -> bytes:
     """Read a static file from the package, substituting the listener's WebSocket path."""
-    content = (files("relay") / name).read_bytes()
+    content = (_PACKAGE / name).read_bytes()
     return content.replace(WEBSOCKET, b"const WEBSOCKET = %b;" % msgspec.json.encode(f".{websocket}"))
 
 

@@ -77,9 +77,7 @@ class FastTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
     def dataReceived(self, data: bytes) -> None:
         """Decrypt all complete records in ``data``, and pass their contents on in one piece."""
         if self._handles is None or self._lostTLSConnection or self.disconnecting:
-            super().dataReceived(data)
-            if self._handshakeDone and not self._appSendBuffer and not self._lostTLSConnection:
-                self._renew_handles()
+            self._receive_indirectly(data)
             return
         if len(data) > SMALL_BYTES and self._shrink_call is None:
             self._shrink_call = self.factory._clock.callLater(SHRINK_AFTER_S, self._shrink)
@@ -116,13 +114,36 @@ class FastTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
             self._shrink_call = None
         super().connectionLost(reason)
 
+    def _receive_indirectly(self, data: bytes) -> None:
+        """Let Twisted handle ``data``, and switch to the direct path as soon as that is possible."""
+        if self._handshakeDone:
+            super().dataReceived(data)
+            self._renew_handles()
+            return
+        tls = self._tlsConnection
+        tls.bio_write(data)
+        self._checkHandshakeStatus()
+        if not self._handshakeDone or self._lostTLSConnection:
+            return
+        # The first request often arrives with the end of the handshake. Take it back, for the direct path.
+        rest = bytearray(_lib.BIO_get_mem_data(tls._into_ssl, _ffi.NULL))
+        _lib.BIO_read(tls._into_ssl, _ffi.from_buffer(rest), len(rest))
+        if self._appSendBuffer:
+            self._unbufferPendingWrites()
+        self._flushSendBIO()
+        self._renew_handles()
+        if rest:
+            self.dataReceived(bytes(rest))
+
     def _shrink(self) -> None:
         self._shrink_call = None
-        if self._handles is not None and not self._lostTLSConnection:
+        if self._handles is not None:
             self._renew_handles()
 
     def _renew_handles(self) -> None:
-        """Replace the buffers if they hold no data, and enable the direct path."""
+        """Replace the buffers if they hold no data, and enable the direct path unless Twisted still has work to do."""
+        if self._appSendBuffer or self._lostTLSConnection:
+            return
         tls = self._tlsConnection
         if not any(_lib.BIO_get_mem_data(each, _ffi.NULL) for each in (tls._into_ssl, tls._from_ssl)):
             fresh = _lib.BIO_new(_lib.BIO_s_mem()), _lib.BIO_new(_lib.BIO_s_mem())

@@ -24,8 +24,6 @@ from typing import Any, Final
 
 import attrs
 import msgspec
-from jwt.api_jws import PyJWS
-from jwt.exceptions import InvalidSignatureError, PyJWTError
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.web.iweb import IAgent
@@ -86,7 +84,10 @@ class JwtAuthenticator:
         self._keys = keys
         self._unix_time = unix_time
         self._algorithms = accepted(config)
-        self._jws = PyJWS(algorithms=self._algorithms)
+        import jwt  # imported lazily: a node without auth.jwt does not need PyJWT
+
+        self._pyjwt = jwt
+        self._jws = jwt.PyJWS(algorithms=self._algorithms)
         for name, algorithm in OTHER_NAMES.items():
             if algorithm in self._algorithms:
                 self._jws.register_algorithm(name, self._jws.get_algorithm_by_name(algorithm))
@@ -137,7 +138,7 @@ class JwtAuthenticator:
             raise Declined("the token is not a valid JSON Web Token")
         try:
             header = self._jws.get_unverified_header(token)
-        except (PyJWTError, ValueError, RecursionError):
+        except (self._pyjwt.PyJWTError, ValueError, RecursionError):
             raise Declined("the token is not a valid JSON Web Token") from None
         named, kid = str(header.get("alg")), header.get("kid", "")
         algorithm = OTHER_NAMES.get(named, named)
@@ -177,9 +178,9 @@ class JwtAuthenticator:
                 if payload is None:
                     names = [key.algorithm, *(name for name, same in OTHER_NAMES.items() if same == key.algorithm)]
                     payload = self._jws.decode_complete(token, key.key, algorithms=names)["payload"]
-            except InvalidSignatureError:
+            except self._pyjwt.InvalidSignatureError:
                 continue
-            except (PyJWTError, ValueError, TypeError):
+            except (self._pyjwt.PyJWTError, ValueError, TypeError):
                 raise Declined("the token is not a valid JSON Web Token") from None
             try:
                 return _CLAIMS.decode(payload)

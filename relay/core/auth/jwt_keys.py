@@ -27,8 +27,6 @@ from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, EllipticCurv
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
-from jwt import PyJWK
-from jwt.exceptions import PyJWTError
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
@@ -154,6 +152,8 @@ def _parse_jwk(jwk: dict[str, Any]) -> VerifyKey | None:
     kid = jwk.get("kid", "")
     if not isinstance(operations, list) or "verify" not in operations or not isinstance(kid, str) or "d" in jwk:
         return None
+    from jwt import PyJWK, PyJWTError  # imported lazily: a node without auth.jwt does not need PyJWT
+
     try:
         key = PyJWK({name: value for name, value in jwk.items() if name != "alg"}).key
     except (PyJWTError, ValueError, TypeError, KeyError, AttributeError):

@@ -25,7 +25,7 @@ print(json.dumps({"modules": list(sys.modules), "collections": collections}))
 """
 
 OPTIONAL = (
-    "aioquic", "autobahn", "confluent_kafka", "google.protobuf", "h2", "paho", "pika", "pycparser",
+    "aioquic", "autobahn", "confluent_kafka", "google.protobuf", "h2", "jwt", "paho", "pika", "pycparser",
     "twisted.web.client", "twisted.web.http", "relay.admin.grpc", "relay.admin.rest.openapi", "relay.client",
     "relay.cluster.raft", "relay.protocols.kcp", "relay.protocols.quic", "relay.protocols.udp",
 )  # fmt: skip

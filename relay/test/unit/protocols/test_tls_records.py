@@ -80,6 +80,22 @@ class RecordCases:
                 self.clock.advance(tls_records.SHRINK_AFTER_S)
             self.assertEqual((application.data, self.received(client, transport)), (payload, payload))
 
+    def test_data_on_both_sides_of_the_handshake(self):
+        """Data that the server writes before the handshake, or that arrives with its last message, is delivered."""
+        for request in (b"", b"early", bytes(40_000)):
+            factory = TLSMemoryBIOFactory(TlsContexts(self.options(), Clock()), False, Factory(), Clock())
+            application, transport = Recorder(), WireTransport(CLIENT)
+            transport.protocol = self.protocol(factory, application)
+            transport.protocol.makeConnection(transport)
+            application.transport.write(b"greeting")
+            client = TlsClient(transport, version=SSL.TLS1_3_VERSION)
+            self.assertRaises(SSL.WantReadError, client.tls.do_handshake)
+            transport.feed(self.records(client))
+            client.tls.bio_write(transport.take())
+            client.tls.do_handshake()
+            transport.feed(self.records(client, request))
+            self.assertEqual((application.data, self.received(client, transport)), (request, b"greeting"))
+
     def test_closing_leaves_no_timer(self):
         for _, application, transport in self.connections():
             application.transport.write(bytes(10_000))
