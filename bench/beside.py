@@ -8,11 +8,9 @@ makes one process some percent faster than the next. What the revision shows aga
 from __future__ import annotations
 
 import contextlib
-import io
 import statistics
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import attrs
@@ -21,6 +19,7 @@ import report
 from relay.bench import load as generator
 from relay.bench.server import Server, node
 from relay.bench.workloads import loads
+from relay.errors import ConfigError
 
 ROOT = Path(__file__).parent.parent
 ROWS = ("fan-out", "one-to-one", "rpc")
@@ -36,22 +35,26 @@ def sources(revision: str, build: Path) -> tuple[str, Path]:
         ["git", "rev-parse", "--short", "--verify", f"{revision}^{{commit}}"], cwd=ROOT, capture_output=True, text=True
     )
     if done.returncode:
-        raise SystemExit(f"bench/compare: --beside: {revision} is no revision of this repository")
+        raise ConfigError(f"{revision} is not a revision of this repository; name a commit, a branch or a tag")
     name = done.stdout.strip()
     folder = build / "revisions" / name
     if not folder.exists():
         packed = subprocess.check_output(["git", "archive", name], cwd=ROOT)
-        with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-            archive.extractall(folder, filter="data")
-    build_here = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
-    for each in (ROOT, folder):
-        subprocess.run(build_here, cwd=each, check=True, stdout=subprocess.DEVNULL)
+        folder.mkdir(parents=True)
+        subprocess.run(["tar", "-x"], input=packed, cwd=folder, check=True)
+    _build_extensions(folder)
     return name, folder
+
+
+def _build_extensions(checkout: Path) -> None:
+    command = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
+    subprocess.run(command, cwd=checkout, check=True, stdout=subprocess.DEVNULL)
 
 
 def compare(revision: str, build: Path, rounds: int, seconds: float, wanted: tuple[str, ...]) -> str:
     """Measure and say it in Markdown."""
     name, folder = sources(revision, build)
+    _build_extensions(ROOT)
     found = {row: [[0.0, 0.0, 0.0] for _ in range(rounds)] for row in wanted}
     for number in range(rounds):
         with contextlib.ExitStack() as stack:

@@ -89,9 +89,10 @@ def responds(url: str) -> bool:
 
 
 def relay_command(source: Path, config: Path) -> list[str]:
-    """Return the equivalent of ``relay run`` for any checkout, with the plugins in ``bench/peers`` on the path."""
+    """Return the command that runs a node from any checkout, with the plugins in ``bench/peers`` on the path."""
     path = f"PYTHONPATH={source}:{ROOT / 'bench' / 'peers'}"
-    return ["env", path, sys.executable, "-c", "from relay.cli.main import main; main()", "run", f"--config={config}"]
+    twistd = str(Path(sys.executable).with_name("twistd"))
+    return ["env", path, sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={config}"]
 
 
 @contextlib.contextmanager

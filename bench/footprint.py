@@ -37,7 +37,7 @@ def sessions(relay: Deployment, nats: Deployment, count: int) -> list[Figure]:
     log.write_text("")  # discard the collections during start-up
     ours = _kib_per_session(relay, count)
     time.sleep(SETTLE_S)
-    pauses = [float(line) for line in log.read_text().split()]
+    pauses = sorted(map(json.loads, log.read_text().splitlines()), key=lambda pause: -pause["ms"])
     theirs = _kib_per_session(nats, count)
     return [
         Figure(
@@ -45,8 +45,8 @@ def sessions(relay: Deployment, nats: Deployment, count: int) -> list[Figure]:
             baseline=f"{nats.name} {theirs:.1f} KiB", unit="KiB", details={"sessions": count, "nats_kib": theirs},
         ),
         Figure(
-            "gc-pause", f"Longest GC pause as {count:,} sessions open and close", [max(pauses, default=0.0)],
-            Target(50, at_most=True), f"{len(pauses)} collections", unit="ms", details={"pauses_ms": pauses},
+            "gc-pause", f"Longest GC pause as {count:,} sessions open and close", [pauses[0]["ms"] if pauses else 0],
+            Target(50, at_most=True), f"{len(pauses)} collections", unit="ms", details={"longest": pauses[:10]},
         ),
     ]  # fmt: skip
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import time
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,10 @@ class OtherChannelHook:
 
 
 class PauseRecorder:
-    """Appends the CPU time of each garbage collection, in milliseconds, to ``gc-pauses`` in the working directory."""
+    """Logs each garbage collection as a line of JSON in ``gc-pauses``, in the working directory.
+
+    The pause is the thread's CPU time, which does not depend on other load on the host.
+    """
 
     name = "pauses"
 
@@ -37,4 +41,4 @@ class PauseRecorder:
             return
         pause_ms = (time.thread_time() - self._began) * 1000
         with Path("gc-pauses").open("a") as log:
-            log.write(f"{pause_ms:.2f}\n")
+            log.write(json.dumps({"ms": pause_ms, **info}) + "\n")
