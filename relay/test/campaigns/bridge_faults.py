@@ -15,6 +15,7 @@ has these columns:
 - back ms: median and maximum time from the repair until a new publication is acknowledged.
 
 Redis runs with ``appendfsync always``. With its defaults, it may lose the last second of writes when killed.
+Mosquitto has no such setting, so it runs behind the proxy of ``synced_mosquitto``.
 
 The ``kafka``, ``nats``, ``rabbitmq``, ``mqtt`` and ``redis-bus`` engines have one row for each route in
 ``relay.test.campaigns.broker_faults``. The counts refer to what reaches the end of the route, and order is judged by
@@ -226,7 +227,7 @@ def allowed(kind: str, way: str, fault: str) -> str:
     if way == "bus":
         return ""
     if (kind, fault) == ("mqtt", "killed"):
-        return "lost, doubled, out of order"
+        return "doubled, out of order"
     if way == "in":
         return "out of order" if kind == "nats" else ""
     return "" if kind == "nats" else "doubled"
@@ -247,7 +248,7 @@ def broker_campaign(
             name = how[number % len(how)]
             sessions = {client.welcome.session for client in clients}
             fault = partial(FAULTS[name], server, chance.random() * HOLD_S * pace)
-            outcomes = await one_round(found, fault, "lost" in allowed(kind, "out", name))
+            outcomes = await one_round(found, fault)
             lost = len(sessions - {client.welcome.session for client in clients})
             for way, (figures, seconds) in zip(found, outcomes, strict=True):
                 rows.setdefault((way.name, name), Counter()).update({**figures, "sessions lost": lost})

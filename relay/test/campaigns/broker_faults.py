@@ -20,20 +20,17 @@ from itertools import count, pairwise
 from typing import Any, Final
 
 from relay.client.aio import Client
+from relay.test.campaigns.synced_mosquitto import SyncedMosquitto
 from relay.test.interop.peers.broker_clients import OUTSIDES, Away, Outside, Sent
 from relay.test.support.servers.broker_process import BROKERS, BrokerProcess
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess, linked
 
 WAIT_S: Final = 90.0
-LOSSY_S: Final = 3.0
-"""How long what may be lost is waited for, once something later has come."""
 PAUSE_S: Final = 0.03
 BATCH: Final = 5
 SILENT_S: Final = 300.0
 """Longer than any broker takes to come back."""
-SAVING: Final = "autosave_on_changes true\nautosave_interval 1"
-"""The most that Mosquitto can do: it still acknowledges before it saves."""
 BRIDGED: Final = ("in", "queue out", "out")
 
 
@@ -132,9 +129,7 @@ async def ways(clients: Sequence[Client], outside: Outside | None) -> list[Way]:
     return found
 
 
-async def one_round(
-    all_ways: Sequence[Way], fault: Callable[[], Awaitable[None]], lossy: bool
-) -> list[tuple[Counter[str], float]]:
+async def one_round(all_ways: Sequence[Way], fault: Callable[[], Awaitable[None]]) -> list[tuple[Counter[str], float]]:
     """For each way its figures, and the seconds from the repair until something passed."""
     over = asyncio.Event()
     loads = [asyncio.ensure_future(each.load(over)) for each in all_ways]
@@ -146,7 +141,7 @@ async def one_round(
     finally:
         over.set()
         await asyncio.gather(*loads)
-    figures = await asyncio.gather(*(each.judge(LOSSY_S if lossy else WAIT_S) for each in all_ways))
+    figures = await asyncio.gather(*(each.judge(WAIT_S) for each in all_ways))
     return [(each, at - mended) for each, at in zip(figures, back, strict=True)]
 
 
@@ -166,7 +161,7 @@ def scene(kind: str) -> Iterator[tuple[BrokerProcess | RedisProcess, Outside | N
         server: BrokerProcess | RedisProcess
         config: dict[str, Any] = {}
         outside = None
-        server = RedisProcess() if kind == "redis" else BROKERS[kind](SAVING if kind == "mqtt" else "")
+        server = (BROKERS | {"redis": RedisProcess, "mqtt": SyncedMosquitto})[kind]()
         stack.callback(server.close)
         server.start()
         section = {"kind": kind, "servers": [f"127.0.0.1:{server.port}"], "timeout_s": 5}

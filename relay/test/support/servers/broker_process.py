@@ -129,6 +129,11 @@ class MosquittoProcess(BrokerProcess):
     requirement = "mosquitto"
     greeting = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00"
 
+    def __init__(self, more: str = "") -> None:
+        super().__init__(more)
+        self.broker_port = self.port
+        """The port that the broker listens on, which differs from ``port`` if a subclass puts a proxy in front."""
+
     def command(self) -> list[str]:
         passwords = str(self.folder / "passwords")
         subprocess.run(["mosquitto_passwd", "-b", "-c", passwords, USER, PASSWORD], check=True)
@@ -136,7 +141,7 @@ class MosquittoProcess(BrokerProcess):
             "user root",  # applies only when started as root
             "allow_anonymous true", f"password_file {passwords}", "max_queued_messages 100000", "persistence true",
             f"persistence_location {self.folder}/", "set_tcp_nodelay true", "max_packet_size 1000000",
-            f"listener {self.port} 127.0.0.1", f"listener {self.secure_port} 127.0.0.1",
+            f"listener {self.broker_port} 127.0.0.1", f"listener {self.secure_port} 127.0.0.1",
             f"certfile {self.certificate}", f"keyfile {self.key}",
         )  # fmt: skip
         text = "\n".join(lines)
