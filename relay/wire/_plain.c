@@ -1,11 +1,12 @@
 /* The C fast path for the most common binary frames. The reference implementation is relay/wire/binary.py.
  *
- * An incoming frame is "plain" if it has no fields, no critical flags and a UTF-8 name:
+ * An incoming frame is "plain" if it has no critical flags, a UTF-8 name, and only valid text and integer fields:
  *
  *     length u32 | kind u8 | codec u8 | flags u16 | seq u32 | name_bytes u8 | reserved u8 | field_bytes u16 | name | body
  *
  * An outgoing frame may also have pre-encoded sender fields, followed by the fields reached, offset and epoch of an
- * event or reply. These are optional, appear in that order, and are each encoded as number u8 | length u16 | value.
+ * event or reply, or by the deadline of a call. These are optional, appear in that order, and are each encoded as
+ * number u8 | length u16 | value.
  *
  * All other frames are left to Python, which also reports errors. These functions keep no state, accept only exact
  * types, and check every length before reading. relay/test/unit/wire/test_speedups.py compares the two implementations.
@@ -17,11 +18,12 @@
 
 #include "frames.h"
 
-#define VERSION 4 /* must match relay/wire/speedups.py */
+#define VERSION 5 /* must match relay/wire/speedups.py */
 #define PLAIN_FLAGS_MAX 0xFF
 #define FIELDS_MAX 3
 #define OFFSET 16 /* field numbers from relay/wire/kinds.py */
 #define EPOCH 17
+#define DEADLINE_MS 20
 #define REACHED 42
 
 /* Defined in _tls.c. */
@@ -32,42 +34,77 @@ PyObject *tls_encrypt(PyObject *module, PyObject *const *args, Py_ssize_t count)
 PyObject *websocket_mask(PyObject *module, PyObject *const *args, Py_ssize_t count);
 PyObject *websocket_messages(PyObject *module, PyObject *const *args, Py_ssize_t count);
 
-/* Decode the frame at `at`, whose lengths have been checked. Returns NULL on error, without an exception if the name is
- * not UTF-8. */
-static PyObject *message_of(PyObject *make, const unsigned char *at, Py_ssize_t name_bytes, Py_ssize_t body_bytes)
+/* Returns NULL on error, without an exception if the text is not UTF-8. */
+static PyObject *text_of(const unsigned char *at, Py_ssize_t size)
 {
-    /* kind, name, body, codec, flags, seq: the order of Message's fields */
-    PyObject *fields[6] = {NULL};
-    PyObject *message = NULL;
-    const char *name = (const char *)at + STREAM_BYTES;
+    PyObject *text = PyUnicode_DecodeUTF8((const char *)at, size, NULL);
+    if (text == NULL && PyErr_ExceptionMatches(PyExc_UnicodeDecodeError))
+        PyErr_Clear();
+    return text;
+}
 
-    fields[1] = PyUnicode_DecodeUTF8(name, name_bytes, NULL);
-    if (fields[1] == NULL) {
-        if (PyErr_ExceptionMatches(PyExc_UnicodeDecodeError))
-            PyErr_Clear();
+/* Decode a field section. Returns NULL on error, without an exception if it is not plain. */
+static PyObject *read_fields(const unsigned char *at, const unsigned char *end, const char *types)
+{
+    PyObject *fields = PyDict_New();
+    while (fields != NULL && at < end) {
+        const Py_ssize_t left = end - at - FIELD_HEAD_BYTES, size = left < 0 ? 0 : (Py_ssize_t)read_number(at + 1, 2);
+        PyObject *value = NULL;
+        if (size <= left && types[*at] == 't')
+            value = text_of(at + FIELD_HEAD_BYTES, size);
+        else if (size <= left && types[*at] == 'u' && size >= 1 && size <= 8)
+            value = PyLong_FromUnsignedLongLong(read_number(at + FIELD_HEAD_BYTES, (size_t)size));
+        PyObject *number = value == NULL ? NULL : PyLong_FromLong(*at);
+        const Py_ssize_t before = PyDict_GET_SIZE(fields);
+        if (number == NULL || PyDict_SetItem(fields, number, value) < 0 || PyDict_GET_SIZE(fields) == before)
+            Py_CLEAR(fields);
+        else
+            at += FIELD_HEAD_BYTES + size;
+        Py_XDECREF(number);
+        Py_XDECREF(value);
+    }
+    return fields;
+}
+
+/* Decode the frame at `at`, whose lengths have been checked. Returns NULL on error, without an exception if it is not
+ * plain. */
+static PyObject *message_of(PyObject *make, const unsigned char *at, const unsigned char *end, const char *types)
+{
+    /* kind, name, body, codec, flags, seq, fields: the order of Message's fields */
+    PyObject *fields[7] = {NULL};
+    PyObject *message = NULL;
+    const unsigned char *const section = at + STREAM_BYTES + at[12], *const body = section + read_number(at + 14, 2);
+
+    fields[1] = text_of(at + STREAM_BYTES, at[12]);
+    if (fields[1] == NULL || (body > section && (fields[6] = read_fields(section, body, types)) == NULL)) {
+        Py_XDECREF(fields[1]);
         return NULL;
     }
     fields[0] = PyLong_FromLong(at[4]);
-    fields[2] = PyBytes_FromStringAndSize(name + name_bytes, body_bytes);
+    fields[2] = PyBytes_FromStringAndSize((const char *)body, end - body);
     fields[3] = PyLong_FromLong(at[5]);
     fields[4] = PyLong_FromLong(at[6] << 8 | at[7]);
     fields[5] = PyLong_FromUnsignedLong((unsigned long)read_number(at + 8, 4));
     if (fields[0] && fields[2] && fields[3] && fields[4] && fields[5])
-        message = PyObject_Vectorcall(make, fields, 6, NULL);
-    for (int each = 0; each < 6; each++)
+        message = PyObject_Vectorcall(make, fields, fields[6] == NULL ? 6 : 7, NULL);
+    for (int each = 0; each < 7; each++)
         Py_XDECREF(fields[each]);
     return message;
 }
 
 PyDoc_STRVAR(take_doc,
-             "take(data, at, length_max, make, messages)\n--\n\n"
-             "Append make(kind, name, body, codec, flags, seq) to messages for each plain frame in data[at:].\n"
+             "take(data, at, length_max, make, messages, types=None)\n--\n\n"
+             "Append make(kind, name, body, codec, flags, seq[, fields]) to messages for each plain frame in\n"
+             "data[at:]. types has a byte for each of the 256 field numbers: t for text and u for an integer.\n"
+             "Without it, no frame with fields is plain.\n"
              "Return the offset of the first frame that is not plain, is incomplete or exceeds length_max.");
 
 static PyObject *take(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
-    if (count != 5 || !PyBytes_CheckExact(args[0]) || !PyList_CheckExact(args[4])) {
-        PyErr_SetString(PyExc_TypeError, "take(bytes, int, int, callable, list)");
+    const bool has_types = count == 6 && PyBytes_CheckExact(args[5]) && PyBytes_GET_SIZE(args[5]) == 256;
+    const char *types = has_types ? PyBytes_AS_STRING(args[5]) : NULL;
+    if (count != 5 + has_types || !PyBytes_CheckExact(args[0]) || !PyList_CheckExact(args[4])) {
+        PyErr_SetString(PyExc_TypeError, "take(bytes, int, int, callable, list[, 256 bytes])");
         return NULL;
     }
     const unsigned char *data = (const unsigned char *)PyBytes_AS_STRING(args[0]);
@@ -83,14 +120,14 @@ static PyObject *take(PyObject *module, PyObject *const *args, Py_ssize_t count)
     while (size - at >= STREAM_BYTES) {
         const unsigned char *frame = data + at;
         const uint32_t length = (uint32_t)read_number(frame, LENGTH_BYTES);
-        const Py_ssize_t name_bytes = frame[12];
-        /* Check that the frame fits in the data (so its length fits Py_ssize_t), and holds its header and name. */
+        const Py_ssize_t name_bytes = frame[12], field_bytes = (Py_ssize_t)read_number(frame + 14, 2);
+        /* Check that the frame fits in the data (so its length fits Py_ssize_t), and holds all but its body. */
         if ((uint64_t)length > (uint64_t)(size - at - LENGTH_BYTES) || (Py_ssize_t)length > length_max ||
-            (Py_ssize_t)length < HEADER_BYTES + name_bytes)
+            (Py_ssize_t)length < HEADER_BYTES + name_bytes + field_bytes)
             break;
-        if (frame[6] || frame[14] || frame[15])
+        if (frame[6] || (field_bytes && !has_types))
             break; /* flags over PLAIN_FLAGS_MAX, or fields */
-        PyObject *message = message_of(args[3], frame, name_bytes, (Py_ssize_t)length - HEADER_BYTES - name_bytes);
+        PyObject *message = message_of(args[3], frame, frame + LENGTH_BYTES + length, types);
         if (message == NULL) {
             if (PyErr_Occurred())
                 return NULL;
@@ -123,8 +160,8 @@ struct field {
     uint64_t number;
 };
 
-/* Extract the fields {}, {reached}, {offset, epoch} or {reached, offset, epoch}. Returns their count, -1 for any other
- * combination, or -2 with an exception. `found` borrows from `fields`. */
+/* Extract the fields {}, {deadline_ms}, {reached}, {offset, epoch} or {reached, offset, epoch}. Returns their count, -1
+ * for any other combination, or -2 with an exception. `found` borrows from `fields`. */
 static int fields_of(PyObject *fields, struct field *found)
 {
     static const unsigned char order[FIELDS_MAX] = {REACHED, OFFSET, EPOCH};
@@ -138,9 +175,11 @@ static int fields_of(PyObject *fields, struct field *found)
     const int first = PyDict_GET_SIZE(fields) == 2;
     while (PyDict_Next(fields, &place, &key, &value)) {
         struct field *field = found + count;
-        if (first + count >= FIELDS_MAX || number_of(key, 0x7F) != order[first + count])
+        const int64_t id = number_of(key, 0x7F);
+        const bool is_deadline = id == DEADLINE_MS && PyDict_GET_SIZE(fields) == 1;
+        if (!is_deadline && (first + count >= FIELDS_MAX || id != order[first + count]))
             return -1;
-        field->id = order[first + count];
+        field->id = (unsigned char)id;
         field->text = NULL;
         count++;
         if (field->id == EPOCH) {

@@ -144,6 +144,10 @@ _BY_TYPE: Final[dict[str, tuple[Callable[[bytes], Any], Callable[[Any], bytes]]]
 }
 _READERS: Final = {number: _BY_TYPE[type_][0] for number, (_, type_) in FIELDS.items()}
 _READERS.update({number | CRITICAL_FIELD: reader for number, reader in list(_READERS.items())})
+_COMPILED_TYPES: Final = b"".join(
+    {"text": b"t", "uint": b"u"}.get(FIELDS[number][1], b"-") if number in FIELDS else b"-" for number in range(256)
+)
+"""The types of the fields that the C code decodes, by number."""
 
 
 def _field_writer(number: int, type_: str) -> Callable[[Any], bytes]:
@@ -413,7 +417,7 @@ class BinaryDecoder:
                 return messages
         if compiled_take is not None and not self._preface:
             # Fast path: C decodes complete, plain frames. Python continues at the first other frame.
-            at = compiled_take(data, 0, self.frame_bytes_max, Message, messages)
+            at = compiled_take(data, 0, self.frame_bytes_max, Message, messages, _COMPILED_TYPES)
             if at == len(data):
                 return messages
         try:
@@ -470,7 +474,7 @@ class BinaryDecoder:
             if field_bytes or flags > 0xFF:
                 append(decode_frame(data, at + LENGTH_BYTES, end))
                 if compiled_take is not None:
-                    end = compiled_take(data, end, length_max, Message, messages)
+                    end = compiled_take(data, end, length_max, Message, messages, _COMPILED_TYPES)
             else:
                 # Fast path: no fields and no critical flags, which is most of the traffic.
                 try:

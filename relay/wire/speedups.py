@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from relay.wire.message import Fields, Message
 
-VERSION: Final = 4
+VERSION: Final = 5
 """The required extension version. A stale build from older source is ignored."""
 
 # Framing modes for ``frame``: a length prefix, no prefix, or the header of an unmasked binary WebSocket message.
@@ -21,7 +21,7 @@ ON_STREAM: Final = 0
 ALONE: Final = 1
 IN_WEBSOCKET: Final = 2
 
-Take = Callable[[bytes, int, int, Callable[..., Message], list[Message]], int]
+Take = Callable[[bytes, int, int, Callable[..., Message], list[Message], bytes], int]
 Frame = Callable[[int, int, int, int, str, bytes, bytes | None, Fields | None, int], bytes | None]
 
 

@@ -33,6 +33,12 @@ def frame_of(kind: int, codec: int, flags: int, seq: int, name: bytes, fields: b
 
 
 names = st.one_of(st.text(max_size=8).map(str.encode), st.binary(max_size=8), st.just(b"n" * 255))
+single_fields = st.builds(
+    lambda number, value: bytes((number,)) + len(value).to_bytes(2) + value,
+    st.sampled_from([0, kinds.FROM_USER, kinds.FROM_SESSION, kinds.DEADLINE_MS, kinds.METADATA, 127, 0x82]),
+    st.one_of(st.text(max_size=2).map(str.encode), st.binary(max_size=9)),
+)
+sections = st.lists(single_fields, max_size=3).map(b"".join)
 frames = st.builds(
     frame_of,
     st.integers(0, 255),
@@ -40,7 +46,7 @@ frames = st.builds(
     st.one_of(st.integers(0, 255), st.integers(0, 0xFFFF)),
     st.integers(0, 0xFFFFFFFF),
     names,
-    st.one_of(st.just(b""), st.just(b""), st.just(b"\x01\x00\x01x"), st.binary(max_size=6)),
+    st.one_of(st.just(b""), sections, sections.map(lambda section: section[:-1]), st.binary(max_size=6)),
     st.binary(max_size=40),
     st.sampled_from([0, 0, 0, 0, 0, 0, -1, 1, -13, 2**31, 2**32]),
 )
