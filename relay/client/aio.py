@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import random
 import socket
+import time
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Unpack, cast
+from typing import Any, Final, Unpack, cast
 
 from relay.client.api import Client, Settings, open_client
 from relay.client.options import DATAGRAM_BUFFER_BYTES, ClientOptions, TlsFiles
@@ -25,6 +27,11 @@ from relay.errors import ConfigError, Unavailable
 __all__ = ["Client", "ClientOptions", "connect"]
 
 log = logging.getLogger("relay.client")
+
+COALESCE_S: Final = 0.001
+"""How long after a send further writes are collected."""
+COALESCED_BYTES_MAX: Final = 65_536
+"""Collected writes are sent once they reach this size, so that the transport's flow control applies to them."""
 
 
 async def connect(*urls: str, **settings: Unpack[Settings]) -> Client:
@@ -50,17 +57,57 @@ class _FutureWaiter(asyncio.Future[Any]):
 
 
 class _Output:
-    """Adapts an asyncio transport to ``relay.client.runtime.Transport``."""
+    """Adapts an asyncio transport to ``relay.client.runtime.Transport``, and coalesces bursts of writes.
 
-    def __init__(self, transport: asyncio.Transport) -> None:
+    asyncio makes a system call for each write, which costs more than the rest of a message. Writes that follow a send
+    within ``COALESCE_S`` are therefore collected until the next iteration of the event loop. An isolated write is sent
+    at once, even if the application then blocks the loop.
+
+    Args:
+        call_soon: Schedules a function for the next iteration of the event loop.
+        clock: Returns the time in seconds. The loop's own clock will not do, because uvloop's stops during callbacks.
+    """
+
+    def __init__(
+        self,
+        transport: asyncio.WriteTransport,
+        call_soon: Callable[[Callable[[], None]], object],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
         self._transport = transport
-        self.close = transport.close
-        self.abort = transport.abort
+        self._call_soon = call_soon
+        self._clock = clock
+        self._pieces: list[bytes] = []
+        self._size = 0
+        self._coalesce_until = -math.inf
 
     def write(self, data: bytes) -> None:
         """Write ``data``, or drop it if the transport is already closing."""
-        if not self._transport.is_closing():
-            self._transport.write(data)
+        self._pieces.append(data)
+        self._size += len(data)
+        if self._size >= COALESCED_BYTES_MAX or self._clock() >= self._coalesce_until:
+            self.flush()
+        elif len(self._pieces) == 1:
+            self._call_soon(self.flush)
+
+    def flush(self) -> None:
+        """Pass the collected writes to the transport."""
+        if self._pieces:
+            data = b"".join(self._pieces)
+            self._pieces, self._size = [], 0
+            self._coalesce_until = self._clock() + COALESCE_S
+            if not self._transport.is_closing():
+                self._transport.write(data)
+
+    def close(self) -> None:
+        """Close after sending all buffered data."""
+        self.flush()
+        self._transport.close()
+
+    def abort(self) -> None:
+        """Send as much as the socket accepts now, such as a goodbye, and close immediately."""
+        self.flush()
+        self._transport.abort()
 
 
 def _reason(error: Exception) -> str:
@@ -75,13 +122,16 @@ class _StreamProtocol(asyncio.Protocol):
 
     def __init__(self, adapter: TransportAdapter) -> None:
         self._adapter = adapter
+        self._output: _Output
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have the same interface as asyncio's, but are not subclasses of them.
-        self._adapter.opened(_Output(cast(asyncio.Transport, transport)))
+        self._output = _Output(cast(asyncio.Transport, transport), asyncio.get_running_loop().call_soon)
+        self._adapter.opened(self._output)
 
     def data_received(self, data: bytes) -> None:
         self._adapter.received(data)
+        self._output.flush()  # The responses to one read are complete, so waiting would gain nothing.
 
     def connection_lost(self, error: Exception | None) -> None:
         self._adapter.lost("the server closed the connection" if error is None else _reason(error))

@@ -104,7 +104,9 @@ class Client(QueueCalls):
             get = reply.get
             place = get(kinds.OFFSET), get(kinds.EPOCH), get(kinds.UNSURE, 0), get(kinds.REPEATED, False)
             return Published(get(kinds.REACHED, 0), *place)
-        await self._send_oneway(message)
+        if self._core.outbound.queued_frames:
+            await self._wait_for_room()
+        self._driver.tell(message)
         return None
 
     def subscribe(
@@ -365,7 +367,8 @@ class Client(QueueCalls):
         set_due(fields)
         message = compose(kinds.PUSH, name, value, fields, codec, flags, filters)
         if not ack:
-            await self._send_oneway(message)
+            await self._wait_for_room()
+            self._driver.tell(message)
             return None
         reply = await self._request(message, timeout_s, again=targets.get("level") == 2)
         get = reply.get
@@ -624,25 +627,23 @@ class Client(QueueCalls):
 
     # --- requests ---------------------------------------------------------------------------------------------------
 
-    async def _request(
+    def _request(
         self,
         message: Message,
         timeout_s: float | None,
         again: bool = False,
         more: Callable[[Message], object] | None = None,
-    ) -> Message:
-        reply: Message = await self._driver.wait(
+    ) -> Awaitable[Message]:
+        return self._driver.wait(
             lambda waiter, now: self._core.requests.ask(
                 message, waiter, now, timeout_s=timeout_s, fate="again" if again else "fail", more=more
             )
         )
-        return reply
 
-    async def _send_oneway(self, message: Message) -> None:
-        """Send ``message`` without expecting a response. Waits only while the send queue is more than half full."""
+    async def _wait_for_room(self) -> None:
+        """Wait while the send queue is more than half full."""
         if not self._core.outbound.roomy:
             await self._driver.wait(self._core.room)
-        self._driver.run(lambda now: self._core.requests.tell(message, now))
 
     async def _call_node(self, name: str, value: object, timeout_s: float | None = None) -> Event:
         return Event(await self._request(compose(kinds.PULL, name, value, {}), timeout_s))

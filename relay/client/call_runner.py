@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from relay.client.callbacks import RAISED
 from relay.client.events import Answer, Call, encode
@@ -16,6 +16,9 @@ from relay.wire.message import Fields
 
 if TYPE_CHECKING:
     from relay.client.driver import Driver
+
+_VALUES: Final = frozenset((bytes, str, dict, list, int, float, bool, type(None)))
+"""The usual types of results. Checking for them is much faster than asking whether a result is awaitable."""
 
 
 class CallRunner:
@@ -34,7 +37,7 @@ class CallRunner:
         except RAISED as error:  # Any exception from the handler is reported to the caller.
             self._failed(call, error)
             return
-        if inspect.isawaitable(result) or isinstance(result, AsyncIterable):
+        if type(result) not in _VALUES and (inspect.isawaitable(result) or isinstance(result, AsyncIterable)):
             task = self._driver.runtime.spawn(self._answer(call, result))
             if not call.done:
                 self._answering[call] = task

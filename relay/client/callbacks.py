@@ -55,7 +55,7 @@ class Callbacks:
         except RAISED as error:
             self.report(f"the callback {callback!r}", error)
             return None
-        return result if inspect.isawaitable(result) else None
+        return result if result is not None and inspect.isawaitable(result) else None
 
     def notice(self, name: str, error: RelayError) -> None:
         """Pass an error that no caller is waiting for to ``on_notice``, or log it."""

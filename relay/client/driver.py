@@ -25,6 +25,7 @@ from relay.client.transports.websocket import framing_for
 from relay.client.unhandled_events import UnhandledEvents
 from relay.errors import InternalError, RelayError, Unauthenticated
 from relay.wire.handshake import Position
+from relay.wire.message import Message
 
 T = TypeVar("T")
 TokenSource = Callable[[], "str | Awaitable[str]"]
@@ -85,6 +86,21 @@ class Driver:
             self._queue.extend(self.core.take(now))
             if not self._performing:
                 self._drain()
+
+    def tell(self, message: Message) -> None:
+        """Send ``message`` without expecting a response. This is a faster form of ``run`` for ``Requests.tell``."""
+        now = self.runtime.now()
+        try:
+            self.core.requests.tell(message, now)
+        finally:
+            taken, adapter = self.core.take(now), self._adapter
+            # Fast path: the message can be sent at once, and no timer has changed.
+            if len(taken) == 1 and type(send := taken[0]) is effects.Send and adapter and not self._performing:
+                adapter.write(adapter.framing.encode(send.message))
+            else:
+                self._queue.extend(taken)
+                if not self._performing:
+                    self._drain()
 
     async def wait(self, call: Callable[[Waiter, float], object]) -> Any:
         """Run ``call(waiter, now)`` against the core and await the waiter. Cancellation abandons the request."""

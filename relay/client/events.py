@@ -61,7 +61,7 @@ class Call(Event):
     __slots__ = ("deadline",)
 
     def __init__(self, message: Message, deadline: float) -> None:
-        super().__init__(message)
+        Event.__init__(self, message)
         self.deadline = deadline
 
 

@@ -174,7 +174,7 @@ class Subscription(MessageStream, Confirmable):
                 self._members.pop(event.member.key, None)
             elif self.user is not None:
                 self.user = handshake.UserPresence(kind == kinds.OCCUPIED, int(kind == kinds.OCCUPIED))
-        super().deliver(event)
+        MessageStream.deliver(self, event)  # ``super()`` is slow, and this runs for every event.
 
     @property
     def members(self) -> tuple[handshake.Member, ...]:

@@ -191,7 +191,10 @@ def compose(
     filters: Iterable[str] = (),
 ) -> Message:
     """Build a message with ``value`` as its body. Raises ``BadBody`` or ``FilterError``."""
-    body, number = encode(value, codec)
+    body, number = (value, kinds.RAW) if codec is None and type(value) is bytes else encode(value, codec)
+    # Fast path: no options.
+    if not (extras or flags or filters):
+        return Message(kind, name, body, number)
     fields = fields_of(extras)
     bits = 0
     for flag in flags:

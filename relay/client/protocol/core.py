@@ -105,7 +105,7 @@ class ClientCore:
                 self.link.probe()
             elif not len(self.requests) and not len(self.calls) and not self.consumers.busy:
                 self.link.finish()
-        taken = self._effects[:]
+        taken = self._effects.copy()
         self._effects.clear()
         return taken
 
@@ -199,7 +199,7 @@ class ClientCore:
 
     def frame(self, message: Message, now: float) -> None:
         """Dispatch a session frame from the server."""
-        refusal = message.get(0)
+        refusal = None if message.fields is None else message.fields.get(kinds.REFUSE)
         take = self._kinds.get(message.kind)
         if take is None or refusal is not None:
             error = Unsupported(refusal or f"{message.describe()} is not known here")

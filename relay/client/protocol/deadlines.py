@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
+from math import inf
+
+import msgspec
 
 _COMPACT_FROM = 64  # The number of cancelled entries tolerated before compacting the heap.
 
 
-class Deadline:
-    """A scheduled callback that can be cancelled."""
+class Deadline(msgspec.Struct, order=True):
+    """A scheduled callback that can be cancelled. ``order`` is unique, so comparisons never go beyond it."""
 
-    __slots__ = ("_deadlines", "at", "expire", "order")
-
-    def __init__(self, deadlines: Deadlines, at: float, order: int, expire: Callable[[float], None]) -> None:
-        self.at = at
-        self.order = order
-        self.expire: Callable[[float], None] | None = expire
-        self._deadlines = deadlines
-
-    def __lt__(self, other: Deadline) -> bool:
-        return (self.at, self.order) < (other.at, other.order)
+    at: float
+    order: int
+    expire: Callable[[float], None] | None
+    _deadlines: Deadlines
 
     def cancel(self) -> None:
         """Cancel the deadline. This does nothing if it has already expired or been cancelled."""
@@ -40,9 +37,9 @@ class Deadlines:
     def add(self, at: float, expire: Callable[[float], None]) -> Deadline:
         """Schedule ``expire(now)`` for the first ``run`` at or after ``at``."""
         self._order += 1
-        deadline = Deadline(self, at, self._order, expire)
+        deadline = Deadline(at, self._order, expire, self)
         self._live += 1
-        if at != float("inf"):
+        if at != inf:
             heapq.heappush(self._heap, deadline)
         return deadline
 
@@ -57,7 +54,7 @@ class Deadlines:
         """Return the earliest deadline, or infinity if there is none."""
         while self._heap and self._heap[0].expire is None:
             heapq.heappop(self._heap)
-        return self._heap[0].at if self._heap else float("inf")
+        return self._heap[0].at if self._heap else inf
 
     def run(self, now: float) -> None:
         """Run the callbacks of all expired deadlines, earliest first."""

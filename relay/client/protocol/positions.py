@@ -273,17 +273,22 @@ class Positions:
             self._check(cursor, now)
 
     def _deliver(self, message: Message) -> None:
-        if message.flags & kinds.NO_ECHO and message.get(kinds.FROM_SESSION) in self._sessions:
-            return  # This client published it with no_echo, possibly in an earlier session.
-        tags = message.get(kinds.TAGS, {})
-        own = message.get(kinds.FROM_SESSION) in self._sessions
+        if message.flags & kinds.NO_ECHO and self._is_own(message):
+            return
         # Listeners share one subscription on the server, so their individual filters are applied here.
-        listeners = self._subscriptions.chosen(
-            message.name,
-            lambda options: (not options.tags or options.tags.items() <= tags.items())
-            and not (own and options.skip_own),
-        )
+        listeners = []
+        for entry in self._subscriptions.matching(message.name):
+            for each in entry.wanted.values():
+                options = each.options
+                if options.tags and not options.tags.items() <= message.get(kinds.TAGS, {}).items():
+                    continue
+                if not (options.skip_own and self._is_own(message)):
+                    listeners.append(each.listener)
         self._effects.append(Deliver(tuple(listeners), message))
+
+    def _is_own(self, message: Message) -> bool:
+        """Return whether this client published ``message``, possibly in an earlier session."""
+        return message.get(kinds.FROM_SESSION) in self._sessions
 
 
 def _was_empty(cursor: BackfillCursor) -> bool:

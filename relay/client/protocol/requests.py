@@ -24,8 +24,9 @@ from relay.client.protocol.send_queue import SendQueue
 from relay.client.protocol.stale_messages import worth_until
 from relay.errors import BadBody, ConnectionClosed, DeadlineExceeded, Full, RelayError, from_wire, number_of
 from relay.wire import handshake, kinds
-from relay.wire.binary import encode_frame
+from relay.wire.binary import HEADER_BYTES, encode_frame
 from relay.wire.message import Fields, Message
+from relay.wire.names import NAME_BYTES_MAX
 
 Fate = Literal["fail", "again", "done", "drop"]
 Answer = Callable[[Message | RelayError, float], None]
@@ -138,8 +139,8 @@ class Requests:
         message.seq = self._next_seq()
         outgoing = self._outgoing(message, fate != "fail" and fate != "again")
         outgoing.deadline = at
-        request = Request(outgoing, waiter, fate, self._deadlines.add(at, lambda now: self._expire(message.seq, now)))
-        request.answer, request.stream, request.more = answer, stream, more
+        deadline = self._deadlines.add(at, lambda now: self._expire(message.seq, now))
+        request = Request(outgoing, waiter, fate, deadline, answer, stream, None, more)
         self._table[message.seq] = request
         if waiter is not None:
             self._by_waiter[waiter] = request
@@ -158,7 +159,8 @@ class Requests:
         if self.closed is not None and not bound:
             raise self.closed
         outgoing = self._outgoing(message, bound)
-        outgoing.until = worth_until(message, now)
+        if message.fields is not None:
+            outgoing.until = worth_until(message, now)
         self._outbound.offer(outgoing, now, forced=forced)
         return outgoing
 
@@ -270,6 +272,10 @@ class Requests:
     def _outgoing(self, message: Message, bound: bool) -> UnackedFrame:
         if self._options.tracing is not None and message.kind not in ANSWERS:
             self._options.tracing.send(message)
+        name = message.name
+        # Fast path: a header that is certainly valid.
+        if message.fields is None and name.isascii() and len(name) <= NAME_BYTES_MAX:
+            return UnackedFrame(message, _ADDED_BYTES + HEADER_BYTES + len(name) + len(message.body), bound=bound)
         # Encode the header now, so that invalid names or fields raise in the caller's own call.
         bare = Message(message.kind, message.name, b"", message.codec, message.flags, message.seq, message.fields)
         return UnackedFrame(message, _ADDED_BYTES + len(encode_frame(bare)) + len(message.body), bound=bound)

@@ -54,7 +54,7 @@ def size_of(message: Message) -> int:
     size = _FRAME_BYTES + len(message.name) + len(message.body)
     if message.fields:
         for value in message.fields.values():
-            size += _FIELD_BYTES + _value_bytes(value)
+            size += _FIELD_BYTES + (len(value) if type(value) is str else _value_bytes(value))
     return size
 
 

@@ -150,6 +150,10 @@ class InterestRegistry(Generic[Options]):
             return [] if entry is None else list(entry.wanted)
         return [listener for entry in self._table.match(name) for listener in entry.wanted]
 
+    def matching(self, name: str) -> list[_Entry[Options]]:
+        """Return the entries whose patterns match ``name``. Do not modify the list."""
+        return self._table.match(name)
+
     def chosen(self, name: str, wants: Callable[[Options], bool]) -> list[Any]:
         """Return the matching listeners whose options satisfy ``wants``."""
         found = (each for entry in self._table.match(name) for each in entry.wanted.values())
@@ -158,6 +162,8 @@ class InterestRegistry(Generic[Options]):
     def best(self, name: str) -> Any:
         """Return the listener of the most specific pattern that matches ``name``, or None."""
         found = self._table.match(name)
+        if len(found) == 1:
+            return next(iter(found[0].wanted))
         return next(iter(max(found, key=lambda entry: rank(entry.name)).wanted)) if found else None
 
     @property

@@ -112,6 +112,14 @@ class TransportAdapter:
         """Buffer a frame until the next ``flush``."""
         self._out.append(frame)
 
+    def write(self, frame: bytes) -> None:
+        """Send a frame now, after any buffered ones."""
+        if self._out or self.transport is None:
+            self._out.append(frame)
+            self.flush()
+        else:
+            self.transport.write(frame)
+
     def flush(self) -> None:
         """Send all buffered frames in one write."""
         if self._out and self.transport is not None:
