@@ -150,7 +150,7 @@ class WebSocketOutput(StreamOutput):
     """Writes each of a dialect's frames as one WebSocket message.
 
     Attributes:
-        whole: Whether each frame must be written in one piece, because Autobahn encodes it again.
+        whole: Whether each frame must be written in one piece, because it is compressed afterwards.
     """
 
     __slots__ = ("opcode", "whole")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cache
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -18,10 +19,10 @@ from relay.protocols.http.server import error_response
 from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
 from relay.protocols.websocket import WebSocket, connection_of, denied, frames_of, located
 from relay.wire import websocket
+from relay.wire.deflate import SharedCompressor
 
 WINDOW_BITS: Final = 12
-MEMORY_LEVEL: Final = 5
-"""These settings limit zlib to 32 KB and 11 KB per connection, instead of the default 256 KB and 40 KB."""
+"""This limits a connection's decompressor to 11 KB, instead of the default 40 KB."""
 
 
 class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autobahn has no types
@@ -37,6 +38,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         self.listener_context = arrival.listener_context
         self.carried: WebSocket | None = None
         self.row: DialectSpec | None = None
+        self._compressor: SharedCompressor
 
     def onConnect(self, request: Any) -> str | None:
         """Check the path, origin and subprotocols. Raise ``ConnectionDeny`` with an HTTP status to reject them."""
@@ -66,6 +68,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         write = self.write_frames if carry else None
         connection = connection_of(self.arrival, transport, self.row, write)
         if carry:
+            self._compressor = self.factory.compressor(self.websocket_extensions_in_use[0].server_max_window_bits)
             self.carried = connection
             connection.makeConnection(transport)
             return
@@ -82,17 +85,16 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         offers = super()._parseExtensionsHeader(header, removeQuotes)
         return [each for each in offers if each[0] != PerMessageDeflateOffer.EXTENSION_NAME or _can_take(each[1])]
 
-    # --- with an extension: Autobahn's events to the WebSocket, its frames to Autobahn ------------------------------
+    # --- with an extension: Autobahn's events to the WebSocket, its frames to the transport -------------------------
 
     def write_frames(self, data: bytes) -> None:
-        """Send the outbox's joined frames through Autobahn, which compresses them."""
-        for opcode, payload in frames_of(data):
-            if opcode == websocket.CLOSE:
-                self.sendCloseFrame(int.from_bytes(payload[:2]) if payload else None, payload[2:] or None)
-            elif opcode == websocket.PONG:
-                self.sendPong(payload)
-            else:
-                self.sendMessage(payload, opcode == websocket.BINARY)
+        """Send the outbox's joined frames in one write, compressing those that are messages."""
+        compress = self._compressor.frame
+        frames = [
+            compress(opcode, payload) if opcode < websocket.CLOSE else websocket.server_frame(opcode, payload)
+            for opcode, payload in frames_of(data)
+        ]
+        self.transport.write(b"".join(frames))
 
     def event(self, opcode: int, payload: bytes) -> None:
         """Pass one event from the client to the ``WebSocket``."""
@@ -191,6 +193,8 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         super().__init__(server=None, reactor=listener_context.clock)
         options = listener_context.listener.websocket
         self.offers = offers
+        self.compressor = cache(SharedCompressor)
+        """Returns the listener's compressor for a number of window bits."""
         self.protocols = offers.subprotocols
         self.setProtocolOptions(
             versions=[13],
@@ -225,7 +229,6 @@ def _deflate(offers: Iterable[Any]) -> Any:
                 offer,
                 request_max_window_bits=WINDOW_BITS if offer.accept_max_window_bits else 0,
                 window_bits=min(WINDOW_BITS, offer.request_max_window_bits or WINDOW_BITS),
-                mem_level=MEMORY_LEVEL,
             )
     return None
 

@@ -8,6 +8,7 @@
     bodies, filters, events     body codecs; compression and checksums; the application's view of a message
     contracts                   interfaces of protocol adapters (dialects), encoders and filters
     upgrade, websocket          the WebSocket handshake and framing
+    deflate                     WebSocket compression that receivers share
     secure, secure_records      the secure channel's handshake and records
     udp_*, quic_*, kcp          the UDP, QUIC and KCP transports
     grpc_*, protobuf*           gRPC framing and Protocol Buffers

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable
+from random import Random
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -17,6 +18,7 @@ from relay.test.support.fixtures.listener import MASK, echo, opened, publication
 from relay.test.unit.protocols.test_websocket import DEFLATE, closing, compressing
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
+from relay.wire.deflate import CACHE_BYTES_MAX, SharedCompressor
 from relay.wire.websocket import BINARY, CLOSE, PING, PONG, TEXT, client_frame, close_payload, server_frame
 
 
@@ -29,10 +31,38 @@ def deflated(payload: bytes, opcode: int = BINARY) -> bytes:
     return bytes(frame)
 
 
-def inflated(data: bytes) -> list[bytes]:
-    """The payloads of a server's frames, each of which is compressed."""
-    expand = zlib.decompressobj(-15)
-    return [expand.decompress(payload + b"\x00\x00\xff\xff") for _, payload in frames_of(data)]
+def inflated(data: bytes, window_bits: int = WINDOW_BITS) -> list[bytes]:
+    """The payloads of a server's frames. Each is inflated on its own, and in small steps, to enforce the window."""
+    payloads = []
+    for _, payload in frames_of(data):
+        compressed, data = data[0] & 0x40, data[len(server_frame(BINARY, payload)) :]
+        if compressed:
+            expand = zlib.decompressobj(-window_bits)
+            payload = expand.decompress(payload + b"\x00\x00\xff\xff", 16)
+            while more := expand.decompress(expand.unconsumed_tail, 16):
+                payload += more
+        payloads.append(payload)
+    return payloads
+
+
+class SharedCompressorTests(SynchronousTestCase):
+    @given(st.lists(st.one_of(st.binary(max_size=200), st.binary(max_size=30).map(lambda part: part * 20)), max_size=6))
+    def test_frames_are_independent_and_never_grow(self, payloads):
+        compressor = SharedCompressor(WINDOW_BITS)
+        for payload in payloads:
+            for opcode in (TEXT, BINARY):
+                frame = compressor.frame(opcode, payload)
+                self.assertEqual((frame[0] & 0x0F, inflated(frame)), (opcode, [payload]))
+                self.assertLessEqual(len(frame), len(server_frame(opcode, payload)))
+
+    def test_message_is_compressed_once_until_the_cache_is_full(self):
+        compressor = SharedCompressor(WINDOW_BITS)
+        first = compressor.frame(TEXT, b"a" * 100)
+        compressor.frame(TEXT, b"b" * 100)
+        self.assertIs(compressor.frame(TEXT, b"a" * 100), first)
+        large = compressor.frame(BINARY, bytes(CACHE_BYTES_MAX))
+        self.assertIs(compressor.frame(BINARY, bytes(CACHE_BYTES_MAX)), large)
+        self.assertIsNot(compressor.frame(TEXT, b"a" * 100), first)
 
 
 class ExtensionTests(SynchronousTestCase):
@@ -73,12 +103,31 @@ class ExtensionTests(SynchronousTestCase):
         self.door.turn()
         written = transport.take()
         self.assertLess(len(written), 500)
-        frames = list(frames_of(written))
-        self.assertEqual(frames.pop(1), (PONG, b"mark"))
+        self.assertEqual([opcode for opcode, _ in frames_of(written)], [BINARY, PONG, BINARY])
         self.assertEqual(
-            inflated(b"".join(server_frame(*each) for each in frames)),
-            [encode_frame(publication("one", body)), encode_frame(publication("two"))],
+            inflated(written), [encode_frame(publication("one", body)), b"mark", encode_frame(publication("two"))]
         )
+
+    def test_receivers_share_frames_that_fit_their_windows(self):
+        """The body repeats at a distance that only the larger window reaches."""
+        message = encode_frame(publication("x", Random(1).randbytes(2000) * 2))
+        written = []
+        for bits in (12, 9, 12):
+            offer = f"permessage-deflate; server_max_window_bits={bits}"
+            transport = opened(self.door, headers={"Sec-WebSocket-Extensions": offer})
+            for _ in range(2):
+                transport.feed(client_frame(BINARY, message, MASK))
+            self.door.turn()
+            written.append(transport.take())
+            self.assertEqual(inflated(written[-1], bits), [message] * 2)
+        self.assertEqual(written[0], written[2])
+        self.assertLess(len(written[0]), 5000)
+
+    def test_server_ping_stays_a_ping(self):
+        transport = opened(self.door, headers=DEFLATE)
+        self.door.gate.last.peer.outbox.send(server_frame(PING, b"p" * 100))
+        self.door.turn()
+        self.assertEqual(transport.take(), server_frame(PING, b"p" * 100))
 
     def test_decompression_bomb_closes_connection(self):
         """A message that inflates over ``message_bytes_max`` ends the connection as too large."""
