@@ -100,6 +100,9 @@ class Source(Route, frozen=True, kw_only=True):
         Literal["default", "classic", "quorum"],
         Meta(description="RabbitMQ: type of the queue that is created for an `exchange`; `quorum` is replicated"),
     ] = "default"
+    metadata: Annotated[dict[str, str], Meta(description="metadata to add to each message")] = msgspec.field(
+        default_factory=dict
+    )
     own: Annotated[bool, Meta(description="also consume messages written by sinks of the same `group`")] = False
 
 
@@ -119,6 +122,10 @@ class Sink(Route, frozen=True, kw_only=True):
             "`ordering_key`, or an event's channel or user"
         ),
     ] = ""
+    headers: Annotated[
+        dict[str, str],
+        Meta(description="Kafka: templates of additional headers; one is omitted if a message lacks its placeholder"),
+    ] = msgspec.field(default_factory=dict)
     transactions: Annotated[bool, Meta(description="Kafka: write each batch as a transaction")] = False
     pending_max: Annotated[Positive, Meta(description="messages in the outbox; more are dropped and counted")] = 100_000
     pending_bytes_max: Annotated[Positive, Meta(description="bytes in the outbox; more are dropped and counted")] = (

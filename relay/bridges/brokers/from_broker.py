@@ -93,6 +93,7 @@ class RecordImporter:
     def _fields(self, record: BrokerRecord) -> Fields:
         headers = record.headers
         metadata = {name: value for name, value in headers.items() if name != ORIGIN and not name.startswith("relay.")}
+        metadata |= self._config.metadata
         metadata[CAME_FROM] = came_from(self._bridge, record.topic)
         fields: Fields = {}
         if "traceparent" in headers:

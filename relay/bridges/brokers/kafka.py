@@ -343,9 +343,11 @@ class Writer(_Client):
                 failed[at] = error
 
         for at, each in enumerate(records):
+            # The library would cut a string off at its first NUL character.
+            headers = {name: value.encode() for name, value in each.headers.items()}
             try:
                 self._producer.produce(
-                    each.topic, each.value, each.key or None, headers=each.headers, on_delivery=partial(told, at)
+                    each.topic, each.value, each.key or None, headers=headers, on_delivery=partial(told, at)
                 )
             except KafkaException as error:
                 failed[at] = error.args[0]

@@ -40,6 +40,7 @@ class RecordExporter:
         whole = partial(names.to_text, separator=kind.separator, forbidden=kind.forbidden)
         self._topic = Template(config.topic, IN_SINKS, lambda text: whole(names.to_segment(text)), whole)
         self._key = Template(config.key, IN_SINKS)
+        self._headers = {name: Template(text, IN_SINKS) for name, text in config.headers.items()}
         self._prefix = os.urandom(ID_BYTES).hex()
         self._count = 0
 
@@ -97,6 +98,11 @@ class RecordExporter:
             if message.get(kinds.FILTERS) is not None:
                 record.value = self._hub.plain(message).body
             facts = TemplateContext({"name": name, "user": user}, metadata, record.value)
+            for header, template in self._headers.items():
+                try:
+                    record.headers[header] = template.fill(facts)
+                except errors.BadBody:
+                    record.headers.pop(header, None)  # metadata of the same name must not take its place
             record.key = (self._key.fill(facts) or key)[:KEY_CHARS_MAX]
             record.topic = self._checked(self._topic.fill(facts))
         except errors.RelayError as error:

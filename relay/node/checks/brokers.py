@@ -22,7 +22,7 @@ from relay.wire.names import check_name, check_pattern, refuse_own
 ONLY: Final = {
     "virtual_host": ("rabbitmq",), "exchange": ("rabbitmq",), "options": ("kafka",), "transactions": ("kafka",),
     "jetstream": ("nats",), "start": ("kafka", "nats"), "credentials": ("nats",), "first": ("nats",),
-    "queue_type": ("rabbitmq",),
+    "queue_type": ("rabbitmq",), "headers": ("kafka",),
 }  # fmt: skip
 """Settings that apply to some kinds of broker only."""
 
@@ -113,6 +113,13 @@ def _route(path: str, route: Route, kind: str) -> Iterator[str]:
         ends = ("channel", "queue", "events")
         checks |= {"channel": check_pattern, "queue": _name}
         checks |= dict.fromkeys(("topic", "key"), lambda text: _example(text, IN_SINKS))
+        if route.headers and route.events:
+            yield f"{path}.headers: applies only to a channel or queue, not to events"
+        for header, template in route.headers.items():
+            try:
+                _example(template, IN_SINKS)
+            except RelayError as error:
+                yield f"{path}.headers.{header}: {error}"
         for event in route.events.keys() - set(OCCURRENCES):
             yield f"{path}.events: {event!r} is not one of {', '.join(OCCURRENCES)}"
     if sum(bool(getattr(route, each)) for each in ends) != 1:
