@@ -65,17 +65,18 @@ def show(file: str | None, as_json: bool) -> None:
 
 
 @config.command("import")
-@click.argument("server", type=click.Choice(["cable", "centrifugo", "due", "majula", "mosquitto"]))
+@click.argument("server", type=click.Choice(["cable", "centrifugo", "due", "majula", "mosquitto", "teleport"]))
 @click.argument("file", type=click.Path())
 def import_(server: str, file: str) -> None:
     """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted."""
-    from relay.config.imports import cable, centrifugo, due, majula, mosquitto
+    from relay.config.imports import cable, centrifugo, due, majula, mosquitto, teleport
     from relay.config.imports.source_file import convert_file
 
     if server in ("centrifugo", "mosquitto"):
         converted, notes = {"centrifugo": centrifugo, "mosquitto": mosquitto}[server].convert(file)
     else:
-        converted, notes = convert_file(file, {"cable": cable, "due": due, "majula": majula}[server].imported)
+        module = {"cable": cable, "due": due, "majula": majula, "teleport": teleport}[server]
+        converted, notes = convert_file(file, module.imported)
     try:
         msgspec.convert(converted, Config)
     except msgspec.ValidationError as error:

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config.types import Section
+from relay.config.types import Name, Secret, Section
 
 To = Literal["user", "channel", "all", "procedure", "none"]
 
@@ -22,6 +22,13 @@ class CableKind(Section, frozen=True, kw_only=True):
     ]
 
 
+class CableCopy(Section, frozen=True, kw_only=True):
+    """Publishes a copy of each client message of one kind, for example for a bridge that writes it to Kafka."""
+
+    kind: Annotated[int, Meta(ge=0, le=255, description="number of the message kind")]
+    channel: Annotated[Name, Meta(description="channel for the copies; senders need permission to publish there")]
+
+
 class Cable(Section, frozen=True, kw_only=True):
     """Options for Cable clients and back ends. See docs/integrations/cable.md."""
 
@@ -32,6 +39,11 @@ class Cable(Section, frozen=True, kw_only=True):
             "or else to the procedure `cable.KIND`"
         ),
     ] = ()
+    copies: Annotated[tuple[CableCopy, ...], Meta(description="kinds of message that are also published")] = ()
+    shared_password: Annotated[
+        Secret,
+        Meta(description="password that all clients must send; they then count as anonymous. Empty: none"),
+    ] = ""
     passwords: Annotated[
         bool, Meta(description="false: ignore the password in CONNECT and treat all clients as anonymous")
     ] = True

@@ -130,8 +130,8 @@ class Listener(Section, frozen=True, kw_only=True):
         Text,
         Meta(
             description="a Twisted endpoint string: `tcp:8000:interface=127.0.0.1`, `tcp6:8000`, "
-            "`unix:/run/relay.sock`, `systemd:domain=INET:index=0`; for datagrams `udp:HOST:PORT`; "
-            "`external` if an application that embeds the node opens the port"
+            "`unix:/run/relay.sock`, `systemd:domain=INET:index=0`; `unixpacket:PATH` for SOCK_SEQPACKET; "
+            "for datagrams `udp:HOST:PORT`; `external` if an application that embeds the node opens the port"
         ),
     ]
     transport: Annotated[

@@ -35,6 +35,7 @@ from relay.config.rooms import Rooms
 from relay.config.schedules import Schedule
 from relay.config.sessions import StoredSessions
 from relay.config.store import Store
+from relay.config.teleport import TeleportServer
 from relay.config.timing import Timing
 from relay.config.tracing import Tracing
 from relay.config.tunnels import Tunnels
@@ -128,6 +129,13 @@ class Config(Section, frozen=True, kw_only=True):
         ),
         Listener(name="stream", address="tcp:8000:interface=127.0.0.1", protocols=("relay", "wamp", "mqtt", *_GRPC)),
     )
+    standby_listeners: Annotated[
+        tuple[Listener, ...],
+        Meta(
+            description="listeners that stay closed until `relay listener start NAME` opens them; their certificates "
+            "and addresses are checked then"
+        ),
+    ] = ()
     auth: Auth = Auth()
     api: Api = Api()
     limits: Limits = Limits()
@@ -173,5 +181,11 @@ class Config(Section, frozen=True, kw_only=True):
         tuple[Bridge, ...], Meta(description="brokers from which relay takes messages, and to which it sends them")
     ] = ()
     due_cluster: Annotated[DueCluster | None, Meta(description="work with gates or nodes of due")] = None
+    teleport_servers: Annotated[
+        tuple[TeleportServer, ...], Meta(description="Teleport and erpc servers that provide procedures")
+    ] = ()
+    offline: Annotated[
+        bool, Meta(description="report the node as draining, so that load balancers send it no new clients")
+    ] = False
     log: Log = Log()
     tracing: Annotated[Tracing | None, Meta(description="send traces of messages to OpenTelemetry")] = None

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config.types import Count, Positive, PositiveSeconds, Section
+from relay.config.types import Count, Positive, PositiveSeconds, Section, Text
 
 
 class Quic(Section, frozen=True, kw_only=True):
@@ -46,6 +46,13 @@ class Quic(Section, frozen=True, kw_only=True):
             "works once; 0: none"
         ),
     ] = 10_000
+    alpn: Annotated[
+        tuple[Text, ...],
+        Meta(
+            description="ALPN names to accept in addition to those of the listener's protocols, such as `http/1.1` for "
+            "erpc clients that offer it; clients that offer no name are then rejected"
+        ),
+    ] = ()
     key_log: Annotated[
         str,
         Meta(

@@ -62,6 +62,10 @@ def service_classes(config: Config, place: WorkerIdentity | None = None) -> Iter
         from relay.node.compat.majula.service import MajulaService
 
         yield MajulaService
+    if config.teleport_servers:
+        from relay.node.compat.teleport import TeleportServersService
+
+        yield TeleportServersService
     if config.rooms.classes:
         from relay.node.rooms import RoomService
 

@@ -17,13 +17,14 @@ from relay.config.listener import EXTERNAL
 from relay.config.loader.error_messages import nearest
 from relay.errors import ConfigError
 from relay.protocols.datagram.sockets import datagram_address
-from relay.protocols.listener import endpoint_words
+from relay.protocols.listener import UNIX_KINDS, endpoint_words
 from relay.util.addresses import is_loopback
 
 ENDPOINT_OPTIONS: Final = {
     "tcp": ("port", "interface", "backlog"),
     "tcp6": ("port", "interface", "backlog"),
     "unix": ("address", "mode", "backlog", "lockfile"),
+    "unixpacket": ("address", "mode", "backlog"),
     "systemd": ("domain", "index", "name"),
 }
 """The options of each endpoint type, in positional order."""
@@ -46,7 +47,7 @@ class Endpoint:
         """Whether the endpoint is reachable from this host only."""
         if self.kind in ("tcp", "tcp6", "udp"):
             return self.interface == "localhost" or (self.interface != "" and is_loopback(self.interface))
-        return self.kind == "unix"
+        return self.kind in UNIX_KINDS
 
 
 def endpoint(address: str) -> Endpoint:
@@ -92,9 +93,9 @@ def _check_options(kind: str, options: dict[str, str], address: str) -> None:
                 raise ConfigError(f"{address}: expected an IP address as interface, got {interface!r}") from None
             if kind == "tcp6" and version == 4:
                 raise ConfigError(f"{address}: {interface} is an IPv4 address; use tcp:")
-    elif kind == "unix" and not options.get("address"):
-        raise ConfigError(f"{address}: expected a path after unix:")
-    elif kind == "unix" and options["address"][0] in "~$":
+    elif kind in UNIX_KINDS and not options.get("address"):
+        raise ConfigError(f"{address}: expected a path after {kind}:")
+    elif kind in UNIX_KINDS and options["address"][0] in "~$":
         raise ConfigError(f"{address}: ~ and $ are not expanded in an address; write the full path")
     elif kind == "systemd" and not ("domain" in options and ("index" in options) != ("name" in options)):
         raise ConfigError(f"{address}: systemd needs domain, and one of index and name")

@@ -59,7 +59,7 @@ class HealthService(NodeService):
 
     def state(self, exclude: Collection[str] = ()) -> str:
         """Return ``ready``, ``draining``, ``starting`` or ``unready``, ignoring the kinds of problem in ``exclude``."""
-        if self._node.draining or self._admission.draining.on:
+        if self._node.draining or self._admission.draining.on or self._node.config.offline:
             return "draining"
         place, remote_nodes = self._node.place, self._hub.remote_nodes
         if (place is not None and not place.complete) or (remote_nodes is not None and not remote_nodes.meeting.over):

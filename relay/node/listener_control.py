@@ -2,7 +2,7 @@
 
 These changes override the configuration file until the node stops, and survive a reload. If the file later defines a
 listener that was started at run time, the file's version takes over. A stopped listener restarts with the file's
-current settings.
+current settings. So does one from ``standby_listeners``, which is otherwise treated like a listener added at run time.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from relay.config.loader.load import read_listener
 from relay.core.sessions.drain import GradualDisconnect
 from relay.errors import ConfigError, Conflict, LimitExceeded, NotFound
 from relay.node.admission import AdmissionService
+from relay.node.auth import AuthService
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
 
@@ -36,7 +37,9 @@ ANSWER_S: Final = 0.2
 
 OPERATOR_ACCESS: Final[dict[str, Callable[[Listener], bool]]] = {
     "the HTTP API and the console": lambda each: bool({"http", "admin"} & set(each.protocols)) and each.http.api,
-    "relay's protocol": lambda each: each.transport != "stun" and not {"relay", "websocket"}.isdisjoint(each.protocols),
+    "relay's protocol": lambda each: each.transport != "stun" and (
+        "relay" in each.protocols or ("websocket" in each.protocols and each.websocket.native)
+    ),
 }
 """The ways in which an operator can reach the node. The last listener that offers one cannot be stopped."""
 
@@ -56,7 +59,9 @@ class ListenerOverrides:
     def over(self, config: Config) -> Config:
         """Return ``config`` with the started listeners added and the stopped ones removed."""
         known = {each.label for each in config.listeners}
-        listeners = (*config.listeners, *(each for label, each in self.started.items() if label not in known))
+        standby = _standby(config)
+        added = (standby.get(label, each) for label, each in self.started.items() if label not in known)
+        listeners = (*config.listeners, *added)
         return msgspec.structs.replace(
             config, listeners=tuple(each for each in listeners if each.label not in self.stopped)
         )
@@ -66,6 +71,10 @@ class ListenerOverrides:
         known = {each.label: each for each in config.listeners}
         for label in known.keys() & self.started.keys():
             del self.started[label]
+        for label, listener in _standby(config).items():
+            if label in self.started:
+                self.started[label] = listener
+                known.setdefault(label, listener)
         for label in list(self.stopped):
             if label in known:
                 self.stopped[label] = known[label]
@@ -90,12 +99,16 @@ class ListenerControl:
             work.register("send away", tuple[str, float], lambda worker, what, answer: self._send_away(*what))
             self._others = partial(work.notify_all, node.place.count, "send away")
 
+    def known(self) -> dict[str, Listener]:
+        """Return all listeners by label, including the stopped ones and those on standby."""
+        config = self._node.config
+        found = self.switched.stopped | {each.label: each for each in config.listeners}
+        return found | {label: each for label, each in _standby(config).items() if label not in found}
+
     def states(self) -> Iterator[ListenerState]:
         """Yield the state of each listener, starting with the configured ones."""
-        switched = self.switched
-        known = {each.label: each for each in self._node.config.listeners}
-        found = {**switched.stopped, **known}
-        for label in sorted(found, key=lambda label: label in switched.started):
+        found = self.known()
+        for label in sorted(found, key=lambda label: label in self.switched.started):
             yield self._state(label, found[label])
 
     def start(self, name: str, settings: object) -> ListenerState:
@@ -104,13 +117,15 @@ class ListenerControl:
         known = {each.label: each for each in config.listeners}
         there: Listener | None
         if settings is None:
-            there = listener = switched.stopped.get(name) or known.get(name)
+            there, listener = switched.stopped.get(name) or known.get(name), self.known().get(name)
             if listener is None:
-                names = {*switched.stopped, *known}
+                names = set(self.known())
                 raise NotFound(f"there is no listener {name!r}{nearest(name, names)}; a new one needs `settings`")
         else:
             listener = self._declared(name, settings)
             there = known.get(listener.label)
+            if _standby(config).get(listener.label, listener) != listener:
+                raise Conflict(f"a standby listener {listener.label} already exists; choose another name")
             if there is None and listener.label not in switched.started:
                 there = switched.stopped.get(listener.label)
             if there is not None and there != listener:
@@ -123,9 +138,11 @@ class ListenerControl:
         others = tuple(each for each in config.listeners if each.label != label)
         wanted = msgspec.structs.replace(config, listeners=(*others, listener))
         _check(wanted, config)
-        gate = self._node[AdmissionService].gate
+        # These services precede the listeners, and must know the new one's access rules before it accepts a client.
+        gate, auth = self._node[AdmissionService].gate, self._node[AuthService]
         gate.listeners(wanted.listeners)
         try:
+            auth.reconfigure(wanted)
             self._listeners.add(wanted, listener)
         except ConfigError as error:
             gate.listeners(config.listeners)
@@ -133,7 +150,7 @@ class ListenerControl:
         self._node.changed(wanted, self._listeners)
         switched.stopped.pop(label, None)
         self._listeners.failed.pop(label, None)
-        if settings is not None and there is None:
+        if there is None:
             switched.started[label] = listener
         return self._state(label, listener)
 
@@ -142,8 +159,8 @@ class ListenerControl:
         config, switched = self._node.config, self.switched
         listener = next((each for each in config.listeners if each.label == name), None)
         if listener is None:
-            if name in switched.stopped:
-                return self._state(name, switched.stopped[name])
+            if (closed := self.known().get(name)) is not None:
+                return self._state(name, closed)
             names = [each.label for each in config.listeners]
             raise NotFound(f"there is no listener {name!r}{nearest(name, names)}")
         others = tuple(each for each in config.listeners if each.label != name)
@@ -185,7 +202,7 @@ class ListenerControl:
         count = 0 if service is None else service.listener_context.open
         state: Literal["listening", "stopping", "stopped", "failed"] = "listening"
         if service is None:
-            state = "stopped" if label in self.switched.stopped else "failed"
+            state = "failed" if any(each.label == label for each in self._node.config.listeners) else "stopped"
         if leaving is not None:
             count += leaving.open
             if not leaving.open:
@@ -198,6 +215,10 @@ class ListenerControl:
             started_by="operator" if label in self.switched.started else "configuration",
             error=self._listeners.failed.get(label, ""),
         )  # fmt: skip
+
+
+def _standby(config: Config) -> dict[str, Listener]:
+    return {each.label: each for each in config.standby_listeners}
 
 
 def _check(wanted: Config, config: Config) -> None:

@@ -1,8 +1,9 @@
 """The service for one listener: it opens the socket, accepts connections and applies configuration changes.
 
-The address is a Twisted endpoint string (``tcp:``, ``tcp6:``, ``unix:`` or ``systemd:``), or ``udp:HOST:PORT`` for
-datagram transports. A ``backlog``, and ``mode=660`` for Unix sockets, are added unless they are given. With
-``reuse_port``, the socket is created here and adopted by the reactor, because SO_REUSEPORT must be set before binding.
+The address is a Twisted endpoint string (``tcp:``, ``tcp6:``, ``unix:`` or ``systemd:``), ``unixpacket:PATH``, or
+``udp:HOST:PORT`` for datagram transports. A ``backlog``, and ``mode=660`` for Unix sockets, are added unless they are
+given. With ``reuse_port``, the socket is created here and adopted by the reactor, because SO_REUSEPORT must be set
+before binding.
 
 A stale Unix socket file from a killed node is removed. If another process is still listening on the file, the address
 is reported as in use.
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.protocols.listen")
 
 SOCKET_MODE: Final = "660"
+UNIX_KINDS: Final = ("unix", "unixpacket")
 FIXED: Final = ("address", "transport", "backlog", "reuse_port", "proxy_protocol", "kcp", "udp", "quic")
 """The settings that cannot change while the socket is open."""
 
@@ -77,9 +79,9 @@ def completed(listener: Listener) -> str:
     words = endpoint_words(listener.address)
     names = {word.partition("=")[0] for word in words[1:] if "=" in word}
     options = {}
-    if words[0] in ("tcp", "tcp6", "unix"):
+    if words[0] in ("tcp", "tcp6", *UNIX_KINDS):
         options["backlog"] = str(listener.backlog)
-    if words[0] == "unix":
+    if words[0] in UNIX_KINDS:
         # ``remove_stale`` replaces the lock file, and works however the previous node died.
         options |= {"mode": SOCKET_MODE, "lockfile": "0"}
     return ":".join([*words, *(f"{name}={value}" for name, value in options.items() if name not in names)])
@@ -133,17 +135,22 @@ def shared_socket(listener: Listener) -> socket.socket:
     return made
 
 
-def unix_socket(listener: Listener) -> socket.socket:
-    """Create a listening Unix socket. May raise ``ConfigError`` or ``OSError``."""
+def _unix_address(listener: Listener) -> tuple[str, int, int]:
+    """Return the path, mode and backlog of a listener's Unix socket."""
     words = endpoint_words(completed(listener))
     options = {name: value.replace("\\", "") for name, _, value in (word.partition("=") for word in words[1:]) if value}
-    path = options.get("address") or words[1].replace("\\", "")
+    return options.get("address") or words[1].replace("\\", ""), int(options["mode"], 8), int(options["backlog"])
+
+
+def unix_socket(listener: Listener) -> socket.socket:
+    """Create a listening Unix socket. May raise ``ConfigError`` or ``OSError``."""
+    path, mode, backlog = _unix_address(listener)
     remove_stale(path)
     made = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         made.bind(path)
-        os.chmod(path, int(options["mode"], 8))
-        made.listen(int(options["backlog"]))
+        os.chmod(path, mode)
+        made.listen(backlog)
         made.setblocking(False)
     except BaseException:
         made.close()
@@ -370,6 +377,12 @@ class ListenerService(Service):
             finally:
                 made.close()
         words = endpoint_words(listener.address)
+        if words[0] == "unixpacket":
+            from relay.protocols.unix_packet import UnixPacketEndpoint
+
+            path, mode, backlog = _unix_address(listener)
+            remove_stale(path)
+            return UnixPacketEndpoint(self._reactor, path, mode, backlog)
         if words[0] == "unix" and len(words) > 1:
             remove_stale(words[1].removeprefix("address=").replace("\\", ""))
         found: IStreamServerEndpoint = serverFromString(self._reactor, completed(listener))

@@ -276,11 +276,12 @@ def _unknown_protocols(config: Config, source: Callable[[Path], str]) -> Iterato
     The schema cannot check protocol names, because they are defined by ``relay.dialects.registry``.
     """
     register_protocols(config)
-    for number, listener in enumerate(config.listeners):
-        for place, name in enumerate(listener.protocols):
-            if name not in protocols():
-                path = ("listeners", number, "protocols", place)
-                yield f"{source(path)}: {dotted(path)}: {not_one_of(protocols(), name)}"
+    for section in ("listeners", "standby_listeners"):
+        for number, listener in enumerate(getattr(config, section)):
+            for place, name in enumerate(listener.protocols):
+                if name not in protocols():
+                    path = (section, number, "protocols", place)
+                    yield f"{source(path)}: {dotted(path)}: {not_one_of(protocols(), name)}"
 
 
 def _without_empty_sections(tree: dict[str, Tree], shape: inspect.StructType) -> dict[str, Tree]:
@@ -303,7 +304,7 @@ def _without_empty_sections(tree: dict[str, Tree], shape: inspect.StructType) ->
 RESTART: Final = (
     "data", "reactor", "workers", "store", "handlers", "cluster", "redis", "log.format", "log.file", "due_cluster",
     "registry", "auth.scrypt_threads_max", "api.request_bytes_max", "proxy.driver", "proxy.outside",
-    "rooms.classes", "bus", "bridges", "majula",
+    "rooms.classes", "bus", "bridges", "majula", "teleport_servers",
 )  # fmt: skip
 """The settings and sections that cannot be changed without a restart."""
 

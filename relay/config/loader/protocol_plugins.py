@@ -24,7 +24,8 @@ def register_protocols(config: Config) -> None:
     Raises:
         ConfigError: If a required plugin cannot be imported or is invalid.
     """
-    missing = {name for listener in config.listeners for name in listener.protocols} - set(registry.protocols())
+    listeners = (*config.listeners, *config.standby_listeners)
+    missing = {name for listener in listeners for name in listener.protocols} - set(registry.protocols())
     if not missing:
         return
     from importlib.metadata import entry_points  # imported lazily: it scans every installed package

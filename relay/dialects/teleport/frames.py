@@ -11,6 +11,10 @@ Numbers are big-endian::
     5          none    u8 length, base 36     u8              JSON in meta                u16
     6 and 7    none    u8 length, base 36     u8              u16 length, query string    u16
 
+erpc's JSON protocol (``JSON``) has the same pipe, but its size does not count the size field, and its content is::
+
+    {"seq":1,"mtype":1,"serviceMethod":"/a","status":"code=0","meta":"","bodyCodec":106,"body":"…"}
+
 The list of filters is called the pipe, and is applied from the last ID to the first. ``g`` is gzip, whose stream
 version 3 leaves unterminated, and ``m`` appends an MD5 checksum.
 """
@@ -18,9 +22,10 @@ version 3 leaves unterminated, and ``m`` appends an MD5 checksum.
 from __future__ import annotations
 
 import hashlib
+import re
 import zlib
 from struct import Struct
-from typing import Final
+from typing import Annotated, Final
 from urllib.parse import parse_qsl, quote
 
 import msgspec
@@ -49,6 +54,9 @@ PLAIN: Final = b"\0\6code=0\0\0"
 SIZE: Final = Struct(">I")
 _PLAIN_START: Final = Struct(">IxB")
 _PLAIN_REPLY: Final = tuple(b"%c\0%b%c" % (REPLY, PLAIN, codec) for codec in range(256))
+_BODY_START: Final = b',"body":"'
+_BODY_END: Final = b'"}'
+_SPECIAL: Final = re.compile(rb'[\x00-\x1f"\\]')
 DIGITS: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
 
 
@@ -84,6 +92,8 @@ V3_LATE: Final = Version(b"f", 4, 4, 4, "reason")
 V4: Final = Version(b"r", 2, 2, 2, "reason")
 V5: Final = Version(b"", 1, 1, 2, "reason")
 V6: Final = Version(b"", 1, 1, 2, "")
+JSON: Final = Version(b"", 4, 0, 0, "")
+"""erpc's JSON protocol. Its seq is decimal, and its fields have no length prefixes."""
 VERSIONS: Final[dict[int | str, Version]] = {3: V3, "3-late": V3_LATE, 4: V4, 5: V5, 6: V6, 7: V6}
 
 
@@ -117,6 +127,25 @@ class Frame(msgspec.Struct, gc=False):
     pipe: bytes = b""
 
 
+class _JsonHeader(msgspec.Struct, rename="camel"):
+    """The fields before the body in erpc's JSON protocol."""
+
+    seq: int = 0
+    mtype: int = 0
+    service_method: str = ""
+    status: str = ""
+    meta: str = ""
+    body_codec: Annotated[int, msgspec.Meta(ge=0, le=255)] = 0
+
+
+class Oversized(FrameTooLarge):
+    """A frame unpacks to more than the limit. ``frame`` has its header, so that only this message need fail."""
+
+    def __init__(self, text: str, frame: Frame) -> None:
+        super().__init__(text)
+        self.frame = frame
+
+
 def version_of(data: bytes, bytes_max: int) -> Version:
     """Detect a peer's protocol version from its first frame. Raises ``RemoteProtocolError``."""
     mark = data[SIZE_BYTES : SIZE_BYTES + 1]
@@ -124,15 +153,51 @@ def version_of(data: bytes, bytes_max: int) -> Version:
         return V4
     if mark == V3.mark:
         return V3_LATE if any(_unpiped(V3, data, bytes_max)[1][:4]) else V3
-    _, inner = _unpiped(V6, data, bytes_max)
+    inner = _unpiped(V6, data, bytes_max)[1]
     _, at = _sized(inner, 0, 1)
     _, at = _sized(inner, at + 1, 1)
     return V6 if _sized(inner, at, 2)[0].startswith(b"code=") else V5
 
 
 def read(version: Version, data: bytes, bytes_max: int) -> Frame:
-    """Decode one size-prefixed frame, decompressing at most ``bytes_max`` bytes. Raises ``RemoteProtocolError``."""
-    pipe, data = _unpiped(version, data, bytes_max)
+    """Decode one size-prefixed frame, decompressing at most ``bytes_max`` bytes.
+
+    Raises:
+        Oversized: If the frame has a valid header but unpacks to more.
+        RemoteProtocolError: If it is invalid.
+    """
+    pipe, data, whole = _unpiped(version, data, bytes_max)
+    if whole:
+        return _parse_json(data, pipe) if version is JSON else _parse(version, data, pipe)
+    text = f"a frame unpacks to more than {bytes_max} bytes ({UNPACK_LIMITS})"
+    try:
+        frame = _parse_json(data + _BODY_END, pipe) if version is JSON else _parse(version, data, pipe)
+    except RemoteProtocolError:
+        raise FrameTooLarge(text) from None
+    frame.body = b""
+    raise Oversized(text, frame)
+
+
+def _parse_json(data: bytes, pipe: bytes) -> Frame:
+    """Parse the content of a JSON frame.
+
+    erpc escapes only the quotation marks in a body, so the frame as a whole is often not valid JSON.
+    """
+    head, found, body = data.partition(_BODY_START)
+    if not found or not body.endswith(_BODY_END):
+        raise RemoteProtocolError("a frame does not end with its body; does teleport.protocol match the peer?")
+    try:
+        header = msgspec.json.decode(head + b"}", type=_JsonHeader)
+    except (ValueError, msgspec.MsgspecError, RecursionError) as error:
+        raise RemoteProtocolError(f"the header of a JSON frame is invalid: {error}") from None
+    return Frame(
+        header.mtype, b"%d" % header.seq, header.service_method, header.body_codec,
+        body[: -len(_BODY_END)].replace(b'\\"', b'"'), pairs_of(header.meta.encode()) or None,
+        _status_of(pairs_of(header.status.encode())), pipe,
+    )  # fmt: skip
+
+
+def _parse(version: Version, data: bytes, pipe: bytes) -> Frame:
     seq, start = _sized(data, 0, version.seq) if version.seq else (data[:8], 8)
     route, at = _sized(data, start + 1, version.route)
     status = None
@@ -172,23 +237,38 @@ def plain_reply(seq: bytes, codec: int, body_bytes: int) -> bytes:
 
 def write(version: Version, frame: Frame) -> bytes:
     """Encode a frame. Raises ``LimitExceeded`` if a field is too long for its length prefix."""
+    data = _json_content(frame) if version is JSON else _content(version, frame)
+    for each in reversed(frame.pipe):
+        data = zlib.compress(data, GZIP_LEVEL, GZIP_BITS) if each == GZIP else data + _md5(data)
+    size = (0 if version is JSON else SIZE_BYTES) + len(version.mark) + 1 + len(frame.pipe) + len(data)
+    return b"%b%b%c%b%b" % (size.to_bytes(SIZE_BYTES), version.mark, len(frame.pipe), frame.pipe, data)
+
+
+def _json_content(frame: Frame) -> bytes:
+    """Encode the content of a JSON frame. erpc's reader, unlike its writer, expects all of JSON's escapes."""
+    status, meta = _status_query(frame.status).decode(), _query(frame.meta or {}).decode()
+    head = msgspec.json.encode(_JsonHeader(int(frame.seq), frame.type, frame.route, status, meta, frame.codec))
+    body = _SPECIAL.sub(lambda found: b"\\" + found[0] if found[0] >= b" " else b"\\u%04x" % found[0][0], frame.body)
+    return head[:-1] + _BODY_START + body + _BODY_END
+
+
+def _status_query(status: Status | None) -> bytes:
+    return OK if status is None else _query({"code": str(status.code), "msg": status.message, "cause": status.cause})
+
+
+def _content(version: Version, frame: Frame) -> bytes:
     meta, status = frame.meta, frame.status
     status_field = b""
     if not version.cause:
-        parts = status and {"code": str(status.code), "msg": status.message, "cause": status.cause}
-        status_field = _length_prefixed(_query(parts) if parts else OK, 2, "status")
+        status_field = _length_prefixed(_status_query(status), 2, "status")
     elif status is not None:
         error = {"code": status.code, "message": status.message, version.cause: status.cause}
         meta = {**(meta or {}), REPLY_ERROR: msgspec.json.encode({k: v for k, v in error.items() if v}).decode()}
-    data = b"%b%c%b%b%b%c%b" % (
+    return b"%b%c%b%b%b%c%b" % (
         _length_prefixed(frame.seq, version.seq, "seq") if version.seq else frame.seq, frame.type,
         _length_prefixed(frame.route.encode(), version.route, "route"), status_field,
         _length_prefixed(_query(meta) if meta else b"", version.meta, "metadata"), frame.codec, frame.body,
     )  # fmt: skip
-    for each in reversed(frame.pipe):
-        data = zlib.compress(data, GZIP_LEVEL, GZIP_BITS) if each == GZIP else data + _md5(data)
-    size = SIZE_BYTES + len(version.mark) + 1 + len(frame.pipe) + len(data)
-    return b"%b%b%c%b%b" % (size.to_bytes(SIZE_BYTES), version.mark, len(frame.pipe), frame.pipe, data)
 
 
 def pairs_of(query: bytes) -> dict[str, str]:
@@ -234,34 +314,36 @@ def _length_prefixed(data: bytes, length_bytes: int, what: str) -> bytes:
     return len(data).to_bytes(length_bytes) + data
 
 
-def _unpiped(version: Version, data: bytes, bytes_max: int) -> tuple[bytes, bytes]:
-    """Undo a frame's filters, and return their IDs and the unfiltered content."""
+def _unpiped(version: Version, data: bytes, bytes_max: int) -> tuple[bytes, bytes, bool]:
+    """Undo a frame's filters.
+
+    Returns:
+        The filters' IDs, the unfiltered content, and whether that is complete. It is cut off after ``bytes_max``.
+    """
     if not data.startswith(version.mark, SIZE_BYTES):
         raise RemoteProtocolError("the frame's Teleport version does not match teleport.version")
     pipe, at = _sized(data, SIZE_BYTES + len(version.mark), 1)
     if len(pipe) > FILTERS_MAX:
         raise RemoteProtocolError(f"a pipe of {len(pipe)} filters; is teleport.version that of the peer?")
-    data = data[at:]
+    data, whole = data[at:], True
     for each in pipe:
         if each == GZIP:
-            data = _inflated(data, bytes_max)
+            data = _inflated(data, bytes_max + 1)
+            whole = whole and len(data) <= bytes_max
         elif each == MD5:
             data, check = data[:-MD5_BYTES], data[-MD5_BYTES:]
-            if _md5(data) != check:
+            if whole and _md5(data) != check:
                 raise RemoteProtocolError("the MD5 of a frame is wrong")
         else:
             raise RemoteProtocolError(f"the filter {each} is unknown; there are g (gzip) and m (MD5)")
-    return pipe, data
+    return pipe, data, whole
 
 
 def _inflated(data: bytes, bytes_max: int) -> bytes:
     try:
-        data = zlib.decompressobj(GZIP_BITS).decompress(data, bytes_max + 1)
+        return zlib.decompressobj(GZIP_BITS).decompress(data, bytes_max)
     except zlib.error as error:
         raise RemoteProtocolError(f"gzip: {error}") from None
-    if len(data) > bytes_max:
-        raise FrameTooLarge(f"a frame unpacks to more than {bytes_max} bytes ({UNPACK_LIMITS})")
-    return data
 
 
 def _md5(data: bytes) -> bytes:

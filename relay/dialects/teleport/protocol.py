@@ -22,7 +22,7 @@ from relay.dialects.challenge_auth import is_token
 from relay.dialects.length_prefixed import ANSWERS, NOTHING, ONE_WAY_KINDS, LengthPrefixedProtocol, hello, text_of
 from relay.dialects.teleport import frames, mapping
 from relay.dialects.teleport.frames import AUTH_CALL, AUTH_REPLY, CALL, PUSH, REPLY, SIZE_BYTES, Frame, Status
-from relay.dialects.teleport.mapping import CODECS, JSON, PLAIN, UNAUTHORIZED
+from relay.dialects.teleport.mapping import BAD_MESSAGE, CODECS, JSON, PLAIN, UNAUTHORIZED
 from relay.errors import RelayError, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Login, RegisterOptions, write
@@ -50,7 +50,9 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
         self._options = setting.listener.teleport
-        self._version = frames.VERSIONS.get(self._options.version)
+        self._version = frames.JSON if self._options.protocol == "json" else frames.VERSIONS.get(self._options.version)
+        self._uncounted = SIZE_BYTES if self._version is frames.JSON else 0
+        """The number of bytes of a frame that its size field does not count."""
         self._hello_sent = False
         self._login: Frame | None = None
         """The pending AUTH_CALL."""
@@ -66,7 +68,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
     def size_of(self, data: bytes, at: int) -> int:
         if len(data) < at + SIZE_BYTES:
             return 0
-        size: int = frames.SIZE.unpack_from(data, at)[0]
+        size: int = frames.SIZE.unpack_from(data, at)[0] + self._uncounted
         if size <= SIZE_BYTES:
             raise RemoteProtocolError(f"a frame of {size} bytes")
         return size
@@ -76,7 +78,10 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
             self._version = frames.version_of(data, self.unpacked_max(data))
         frame = frames.read_plain(data) if self._version is frames.V6 else None
         if frame is None:
-            frame = frames.read(self._version, data, self.unpacked_max(data))
+            try:
+                frame = frames.read(self._version, data, self.unpacked_max(data))
+            except frames.Oversized as error:
+                return self._oversized(error)
         if not self._hello_sent:
             return self._log_in(frame)
         if frame.type in (CALL, PUSH):
@@ -123,6 +128,19 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         if is_token(proof) or not colon:
             return self._start_session(Login(token=proof, client=self.name, silence_s=0))
         return self._start_session(Login(user=user, password=password, client=self.name, silence_s=0))
+
+    def _oversized(self, error: frames.Oversized) -> Iterable[Message]:
+        """Fail the one message that was too large to unpack, and keep the connection."""
+        frame = error.frame
+        if not self._hello_sent or frame.type not in (CALL, PUSH, REPLY):
+            raise error
+        self.setting.warn("teleport oversized", f"teleport: dropped a message: {error}")
+        frame.status = Status(BAD_MESSAGE.code, BAD_MESSAGE.message, str(error))
+        if frame.type == CALL:
+            self._answer(frame, status=frame.status)
+        elif frame.type == REPLY and (seq := self._calls.pop(frame.seq, 0)):
+            return (mapping.answer_of(frame, seq),)
+        return NOTHING
 
     def _request(self, frame: Frame) -> Iterable[Message]:
         route, meta, body = frame.route, frame.meta, frame.body
@@ -204,3 +222,32 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
 
     def _own_seq(self, number: int) -> bytes:
         return (self._version or frames.V6).seq_of((number - 1) % SEQ_MAX + 1)
+
+
+class DialledTeleportProtocol(TeleportProtocol):
+    """The protocol state of a connection that relay has opened to a Teleport or erpc server.
+
+    Args:
+        identity: The identity of the server's session in relay.
+        token: The body of the AUTH_CALL to send first, or "" if the server expects none.
+    """
+
+    def __init__(self, setting: ListenerSettings, identity: object, token: str) -> None:
+        super().__init__(setting)
+        self.identity = identity
+        self._token = token
+
+    def opened(self, turns: DialectScheduler) -> Iterable[Message]:
+        """Start the session, or first log in to the server."""
+        if not self._token:
+            return super().opened(turns)
+        self.turns = turns
+        login = Frame(AUTH_CALL, self._own_seq(1), "", PLAIN, self._token.encode())
+        self.line.write(frames.write(self._version or frames.V6, login))
+        return NOTHING
+
+    def _log_in(self, frame: Frame) -> Iterable[Message]:
+        if frame.type != AUTH_REPLY or frame.status is not None:
+            why = "it sent no AUTH_REPLY" if frame.status is None else f"{frame.status.code} {frame.status.message!r}"
+            raise RemoteProtocolError(f"the server did not accept the token: {why}")
+        return self._start_session(Login(client=self.name, silence_s=0))

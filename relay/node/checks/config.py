@@ -45,6 +45,7 @@ def problems(config: Config) -> list[str]:
         check_listeners, check_anonymous, check_certificates, check_authentication, check_channels, check_queues,
         check_schedules, check_webhooks, check_cluster, check_redis, check_mesh, check_registry, check_tracing,
         check_limits, _workers, _proxy, _others, check_turn, _tunnels, _brokers, _due_cluster, check_majula,
+        _teleport_servers, _standby_listeners,
     )  # fmt: skip
     for each in checks:
         found += each(config)
@@ -79,6 +80,21 @@ def _due_cluster(config: Config) -> Iterator[str]:
         from relay.node.compat.due import check
 
         yield from (f"due_cluster{each}" for each in check.problems(config, config.due_cluster))
+
+
+def _teleport_servers(config: Config) -> Iterator[str]:
+    if config.teleport_servers:
+        from relay.node.compat.teleport import check_servers
+
+        yield from check_servers(config.teleport_servers)
+
+
+def _standby_listeners(config: Config) -> Iterator[str]:
+    """Check that the names are unique. A standby listener that has been started is also in ``listeners``."""
+    known = {each.label: each for each in config.listeners}
+    for index, listener in enumerate(config.standby_listeners):
+        if known.setdefault(listener.label, listener) != listener:
+            yield f"standby_listeners[{index}].name: {listener.label!r} is the name of another listener too"
 
 
 def _tunnels(config: Config) -> Iterator[str]:

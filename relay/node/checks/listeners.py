@@ -202,9 +202,21 @@ def _dialects(listener: Listener, path: str) -> Iterator[str]:
         ("due.routes: a route", [each.route for each in listener.due.routes]),
         ("due.routes: a name", [each.name for each in listener.due.routes]),
         ("cable.kinds: a kind", [each.kind for each in listener.cable.kinds]),
+        ("cable.copies: a kind", [each.kind for each in listener.cable.copies]),
     ):
         if len(set(values)) < len(values):
             yield f"{path}.{key} is given twice"
+    for index, copy in enumerate(listener.cable.copies):
+        try:
+            check_name(copy.channel)
+        except BadName as error:
+            yield f"{path}.cable.copies[{index}].channel: {error}"
+    others = set(listener.protocols) - {CABLE} - (set() if listener.websocket.native else {"websocket"})
+    if listener.cable.shared_password and others:
+        yield (
+            f"{path}.cable.shared_password: clients could avoid it by using {min(others)}; "
+            "allow only cable, or also websocket with websocket.native: false"
+        )
     if JANUS in listener.protocols and listener.janus.encrypted:
         from relay.dialects.fabrica.keys import keys_of
 
@@ -240,6 +252,8 @@ def _carried(listener: Listener, path: str) -> Iterator[str]:
         carried.add(MQTT)
     if listener.protocols == (CABLE,) and carrier != "stun":
         carried.add(CABLE)
+    if listener.protocols == ("teleport",) and carrier == "quic":
+        carried.add("teleport")
     if carrier == "stun":
         carried.add(SIGNALING)
     for name in listener.protocols:

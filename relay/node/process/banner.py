@@ -86,7 +86,7 @@ def _reachability(config: Config) -> str:
 def _scheme(listener: Listener, kind: str) -> str:
     if listener.transport != "stream":
         return f"{listener.transport}://"
-    return "unix:" if kind == "unix" else "tls://" if listener.tls is not None else "tcp://"
+    return f"{kind}:" if kind.startswith("unix") else "tls://" if listener.tls is not None else "tcp://"
 
 
 def _to_try(config: Config, path: str) -> list[str]:

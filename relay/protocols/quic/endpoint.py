@@ -108,7 +108,7 @@ def server_configuration(
     names = [name for protocol, name in ((RELAY, ALPN), (MQTT, ALPN_MQTT)) if protocol in protocols]
     return QuicConfiguration(
         is_client=False,
-        alpn_protocols=names or None,  # Cable clients do not use ALPN.
+        alpn_protocols=[*names, *settings.alpn] or None,  # By default, Cable and erpc clients do not use ALPN.
         certificate=loaded.certificate,
         certificate_chain=loaded.certificate_chain,
         private_key=loaded.private_key,

@@ -67,6 +67,8 @@ class QuicPort(ConnectionPort[QuicTransport]):
         self.opening = 0
         self.ignored = self.retries = self.resumed = self.early = self.dropped = 0
         self.queue_bytes_max = settings.queue_bytes_max
+        # erpc's clients send nothing while they are idle, and expect the server to keep the connection alive.
+        self._keeps_alive = "teleport" in factory.listener_context.listener.protocols
         self.tickets = Tickets(settings.tickets_max)
         self._openings = QuicAcceptor(self, settings, configuration, random_bytes)
 
@@ -214,6 +216,9 @@ class QuicPort(ConnectionPort[QuicTransport]):
         """
         now = self.now_s()
         for transport in list(self.transports):
+            if self._keeps_alive and not transport.opening:
+                transport.link.connection.send_ping(0)
+                self.mark(transport)
             timer = transport.link.connection.get_timer()
             if timer is not None and timer - now < SWEEP_S:
                 self._deadlines.add(transport, max(timer, now))

@@ -190,6 +190,19 @@ class DeclaredTests(SynchronousTestCase):
         self.assertEqual((switched.started, switched.stopped), ({}, {}))
         self.assertEqual(switched.over(Config(listeners=(stream, changed))).listeners, (stream, changed))
 
+    def test_started_standby_listener_follows_the_file(self):
+        """It stays open over a reload, and takes the file's new settings whether it is open or stopped."""
+        web, later = Listener(name="web", address="tcp:0"), Listener(name="later", address="tcp:1")
+        changed = msgspec.structs.replace(later, address="tcp:2")
+        config = Config(listeners=(web,), standby_listeners=(changed,))
+        switched = ListenerOverrides()
+        self.assertEqual(switched.over(config).listeners, (web,))
+        switched.started["later"] = later
+        self.assertEqual(switched.over(config).listeners, (web, changed))
+        switched.stopped["later"] = later
+        switched.keep(config)
+        self.assertEqual((switched.over(config).listeners, switched.stopped), ((web,), {"later": changed}))
+
 
 class NodeTests(SynchronousTestCase):
     """A real node with real listeners."""

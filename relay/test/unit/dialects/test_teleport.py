@@ -8,6 +8,7 @@ from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
@@ -50,6 +51,17 @@ def read(data: bytes, version: Version = V6) -> Frame:
 def call(route: str, body: bytes = b"", type_: int = CALL, **meta: str) -> bytes:
     """A frame of version 7; ``meta`` begin with ``relay.``."""
     return frames.write(V6, Frame(type_, b"1", route, JSON, body, {f"relay.{k}": v for k, v in meta.items()}))
+
+
+def json_frame(content: bytes) -> bytes:
+    """Return a frame of erpc's JSON protocol without filters."""
+    return (1 + len(content)).to_bytes(4) + b"\0" + content
+
+
+JSON_CALL = json_frame(
+    b'{"seq":12,"mtype":1,"serviceMethod":"/math/echo","status":"code=0","meta":"k=v%20w","bodyCodec":106,'
+    rb'"body":"\"a\\"b\n\""}'
+)
 
 
 class Frames(FramedCase):
@@ -181,10 +193,46 @@ class Peers(FramedCase):
         self.assertEqual(self.said(new), STATUS)
 
     def test_packed_too_well(self) -> None:
-        """A small frame does not make the node unpack a large one."""
+        """A small frame does not make the node unpack a large one. Only that message fails."""
+        large = b"a" * 500_000
+        for options, version in ((Teleport(), V3), (Teleport(), V6), (Teleport(protocol="json"), frames.JSON)):
+            self.use(teleport=replace(options, provides=("math.add",)))
+            self.provide("note")
+            client, seq = self.door.connect(), version.seq_of(1)
+            for pipe in (b"g", b"gm", b"mg"):
+                data = frames.write(version, Frame(CALL, seq, "/note", JSON, large, pipe=pipe))
+                reply = read(self.said(client, data), version)
+                self.assertEqual((reply.seq, reply.status.code), (seq, 400))
+                self.assertIn("limits.inflate_ratio_max", reply.status.cause)
+            push = Frame(PUSH, seq, "/note", JSON, large, pipe=b"g")
+            self.assertEqual((self.said(client, frames.write(version, push)), self.native.take()), (b"", []))
+            pending = self.native.send(kinds.PULL, "math.add", [1])
+            asked = read(self.said(client), version)
+            client.feed(frames.write(version, Frame(REPLY, asked.seq, "", JSON, large, pipe=b"g")))
+            self.assertEqual(self.native.answer(pending).get(kinds.ERROR_CODE), errors.BadBody.code)
+            self.assertEqual(client.ended, "")
+
+    def test_oversized_frame_before_login_closes_the_connection(self) -> None:
+        self.use(teleport=Teleport(auth=True))
         client = self.door.connect()
-        self.said(client, frames.write(V6, Frame(PUSH, b"1", "/heartbeat", JSON, bytes(500_000), pipe=b"g")))
+        self.said(client, frames.write(V6, Frame(CALL, b"1", "/a", JSON, bytes(500_000), pipe=b"g")))
         self.assertEqual(client.ended, "half")
+
+    def test_json_protocol_follows_erpc_escaping(self) -> None:
+        """erpc escapes only quotation marks when it writes a body, but expects all escapes when it reads one."""
+        self.use(teleport=Teleport(protocol="json"))
+        self.provide("math.echo")
+        client = self.door.connect()
+        client.feed(JSON_CALL)
+        asked = self.reply(b'"a\\"\n"\xff', codec=kinds.RAW)
+        self.assertEqual((asked.body, asked.get(kinds.METADATA)), (b'"a\\"b\\n"', {"k": "v w"}))
+        header = b'{"seq":12,"mtype":2,"serviceMethod":"","status":"code=0","meta":"","bodyCodec":106,'
+        self.assertEqual(self.said(client), json_frame(header + b'"body":"\\"a\\\\\\"\\u000a\\"\xff"}'))
+
+    def test_json_parser_handles_chunking_and_corruption(self) -> None:
+        self.use(teleport=Teleport(protocol="json"))
+        packed = frames.write(frames.JSON, Frame(CALL, b"2", "/a", JSON, b"[]", pipe=b"mg"))
+        self.assert_parses(lambda: (JSON_CALL, packed), b"\xff" * 4)
 
     def test_channels_and_users(self) -> None:
         """By routes and metadata of relay's own."""

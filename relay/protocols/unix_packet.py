@@ -1,0 +1,69 @@
+"""Listens on a Unix socket of the type SOCK_SEQPACKET, which Go calls ``unixpacket``, and treats it as a byte stream.
+
+The kernel keeps the boundaries of records, and discards the part of a record that does not fit in the reader's buffer.
+This transport therefore reads each record whole, and writes only records that the smallest known reader can hold.
+"""
+# ruff: noqa: N802, N803, N815 - the names are Twisted's
+
+from __future__ import annotations
+
+import os
+import socket
+from typing import Any, Final
+
+from twisted.internet import main, unix
+from twisted.internet.defer import Deferred, execute
+from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
+from zope.interface import implementer
+
+RECORD_BYTES_MAX: Final = 1024
+"""The size of erpc's read buffer."""
+
+
+class _Connection(unix.Server):
+    """An accepted connection."""
+
+    def doRead(self) -> Any:
+        """Pass the next record to the protocol. Return the reason if the connection has ended."""
+        try:
+            # With MSG_TRUNC, Linux returns the record's full size, which the sender's socket buffer limits.
+            size = self.socket.recv_into(bytearray(1), 1, socket.MSG_PEEK | socket.MSG_TRUNC)
+            data = self.socket.recv(size or 1)
+        except BlockingIOError:
+            return None
+        except OSError:
+            return main.CONNECTION_LOST
+        return self._dataReceived(data)
+
+    def writeSomeData(self, data: bytes) -> Any:
+        """Send as much of ``data`` as the socket accepts. Return that number of bytes, or the reason for a failure."""
+        view, sent = memoryview(data), 0
+        try:
+            while sent < len(view):
+                sent += self.socket.send(view[sent : sent + RECORD_BYTES_MAX])
+        except BlockingIOError:
+            pass  # The reactor calls again when the socket has room.
+        except OSError:
+            return main.CONNECTION_LOST
+        return sent
+
+
+class _Port(unix.Port):
+    socketType = socket.SOCK_SEQPACKET
+    transport = _Connection
+
+
+@implementer(IStreamServerEndpoint)
+class UnixPacketEndpoint:
+    """Listens on the socket file ``path``, which gets the permissions ``mode``."""
+
+    def __init__(self, reactor: Any, path: str, mode: int, backlog: int) -> None:
+        self._reactor = reactor
+        self._path = path
+        self._mode = mode
+        self._backlog = backlog
+
+    def listen(self, protocolFactory: IProtocolFactory) -> Deferred[IListeningPort]:
+        """Open the socket. The result fails with ``CannotListenError`` if that is not possible."""
+        port: Any = _Port(os.fsencode(self._path), protocolFactory, self._backlog, self._mode, self._reactor)
+        return execute(port.startListening).addCallback(lambda _: port)
