@@ -26,6 +26,9 @@ class RedisUsers(Section, frozen=True, kw_only=True):
             "clients that give a user name must then supply it. Empty: not read"
         ),
     ] = ""
+    write: Annotated[
+        bool, Meta(description="Cable's API updates the hashes when it joins or leaves channels, and lists them")
+    ] = False
     realm: Annotated[Name, Meta(description="the realm of these users")] = "default"
     follow_s: Annotated[
         PositiveSeconds, Meta(description="changes to a connected user's channels take effect within this time")

@@ -46,7 +46,7 @@ class AuthService(NodeService):
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
         self.revocations = Revocations(Path(config.data), node[CoreService].hub.wall, in_thread, node.owns_data)
         self.api_keys = ApiKeySessions(config.api)
-        self._users = _users_in_redis(node)
+        self._users = users_in_redis(node)
         self._authentication = self._made(config)
         self._realms = _realms(config)
         self._warn_about_plugins(config)
@@ -127,7 +127,8 @@ class AuthService(NodeService):
         )  # fmt: skip
 
 
-def _users_in_redis(node: NodeServices) -> RedisUserDirectory | None:
+def users_in_redis(node: NodeServices) -> RedisUserDirectory | None:
+    """Return the directory for ``redis.users``, or None if that section is absent."""
     if node.config.redis is None:
         return None
     from relay.node.bridges.redis import RedisService

@@ -15,6 +15,7 @@ from relay.node.health import HealthService
 from relay.node.service import NodeServices
 
 if TYPE_CHECKING:
+    from relay.node.compat.cable.api import CableContext
     from relay.protocols.grpc import GrpcMethods
 
 T = TypeVar("T")
@@ -23,8 +24,9 @@ T = TypeVar("T")
 class LazyGrpcService:
     """A callable that returns the node's ``GrpcMethods``, building them on first use."""
 
-    def __init__(self, node: NodeServices) -> None:
+    def __init__(self, node: NodeServices, cable: Callable[[], CableContext]) -> None:
         self._node = node
+        self._cable = cable
         self._made: Deferred[GrpcMethods] | None = None
 
     def __call__(self) -> Deferred[GrpcMethods]:
@@ -43,7 +45,7 @@ class LazyGrpcService:
 
         node, core = self._node, self._node[CoreService]
         keys, limit = node[AdminService].api.keys, node.config.api.request_bytes_max
-        cable = dict.fromkeys(grpc.PATHS, partial(grpc.answer, core.dispatcher, keys))
+        cable = dict.fromkeys(grpc.PATHS, partial(grpc.answer, self._cable()))
         return GrpcAdminService(core.dispatcher, keys, limit, node[HealthService].ready, core.hub.wheel, cable)
 
 

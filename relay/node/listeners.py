@@ -26,6 +26,7 @@ from relay.http.message import Request
 from relay.http.site import Route, RouteFinder, Site
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
+from relay.node.auth import users_in_redis
 from relay.node.compat.centrifuge import http_transports
 from relay.node.core import CoreService
 from relay.node.endpoints import endpoint
@@ -45,6 +46,7 @@ from relay.protocols.listener import ListenerService
 from relay.protocols.listener_context import HttpAcceptor, HttpLocation, ListenerContext
 
 if TYPE_CHECKING:
+    from relay.node.compat.cable.api import CableContext
     from relay.node.compat.majula.http.routes import MajulaWeb
 
 log = Logger(namespace="relay.tap")
@@ -71,7 +73,7 @@ class ListenersService(NodeService, MultiService):
         self._health = node[HealthService]
         self._descriptors = FdExhaustionMonitor(node.reactor)
         self.listening: dict[str, ListenerService] = {}
-        self._answers = LazyGrpcService(node)
+        self._answers = LazyGrpcService(node, self._cable)
         self._embedded_site: Site | None = None
         self._majula: MajulaWeb | None = None
         self.failed: dict[str, str] = {}
@@ -164,8 +166,7 @@ class ListenersService(NodeService, MultiService):
             if CABLE in listener.protocols and listener.http.api:
                 from relay.node.compat.cable import api as cable
 
-                limit = config.api.request_bytes_max
-                api += cable.routes(core.dispatcher, administration.api.keys, limit, self._health.ready)
+                api += cable.routes(self._cable(), self._health.ready)
             api += self._of_majula(config, listener)
             api += self._node[FileService].routes()
             if listener.http.files:
@@ -217,6 +218,13 @@ class ListenersService(NodeService, MultiService):
         routes = AdmittedRoutes(context, self._site(context.listener))
         resource = AdminResource(_AdminSource(self._node.reactor, routes), listener_peer)
         return WebSiteServer(context, resource, lambda: self._node.config.api.request_bytes_max)
+
+    def _cable(self) -> CableContext:
+        from relay.node.compat.cable.api import CableContext
+
+        node = self._node
+        keys = node[AdminService].api.keys
+        return CableContext(self._core.dispatcher, keys, node.config, self.run_time.known, users_in_redis(node))
 
     def _of_majula(self, config: Config, listener: Listener) -> list[Route]:
         if OWN_UPGRADES.isdisjoint(listener.protocols):

@@ -6,13 +6,13 @@
     AUTH_PREFIX USER   a string, the password      SET cable-user-auth:ann secret
 
 A user's channels are read before the session starts, and polled while the user is online. The back end controls
-membership; relay never writes these keys.
+membership; relay writes the hashes only on its behalf, for Cable's API.
 """
 
 from __future__ import annotations
 
 import hmac
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -28,7 +28,7 @@ from relay.config.redis import RedisUsers
 from relay.core.auth.grant import Grant, identity_of
 from relay.core.channels.memberships import Memberships
 from relay.core.identity import Identity
-from relay.errors import AuthUnavailable, RelayError, Unauthenticated
+from relay.errors import AuthUnavailable, RelayError, Unauthenticated, Unavailable
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.log_throttle import LogThrottle
 from relay.wire.handshake import Hello
@@ -136,6 +136,36 @@ class RedisUserDirectory:
                 self._away(Failure(error))
         return identity
 
+    def writes(self, realm: str) -> bool:
+        """Return whether Cable's API keeps the channels of this realm's users in Redis."""
+        config = self._config
+        return config.write and bool(config.join_prefix) and realm == config.realm
+
+    async def add(self, user: str, roles: Mapping[str, str]) -> None:
+        """Add channels, each with a role, to the user's hash. Raises ``Unavailable``."""
+        await self._command("HSET", user, *(word for pair in roles.items() for word in pair))
+
+    async def remove(self, user: str, channels: Sequence[str]) -> None:
+        """Remove channels from the user's hash. Raises ``Unavailable``."""
+        await self._command("HDEL", user, *channels)
+
+    async def stored(self, user: str) -> dict[str, str]:
+        """Return the channels and roles in the user's hash. Raises ``Unavailable``."""
+        try:
+            (hashed,) = await self._ask([user])
+        except RedisError as error:
+            raise Unavailable(f"cannot read the user's channels from Redis: {error}") from None
+        if not isinstance(hashed, list):
+            raise Unavailable(f"cannot read the user's channels from Redis: {hashed}")
+        return _roles(hashed)
+
+    async def _command(self, name: str, user: str, *words: str) -> None:
+        key = f"{self._config.join_prefix}:{user}"
+        try:
+            await self._client.ask(key, name, key, *words)
+        except RedisError as error:
+            raise Unavailable(f"cannot store the user's channels in Redis: {error}") from None
+
     def _ask(self, users: Sequence[str]) -> Any:
         keys = [f"{self._config.join_prefix}:{user}" for user in users]
         return self._client.ask(keys[0], "EVAL", READ, len(keys), *keys)
@@ -167,8 +197,7 @@ class RedisUserDirectory:
             if not isinstance(hashed, list):
                 self._wrong(user, hashed)
                 continue
-            texts = [each.decode("utf-8", "replace") for each in hashed]
-            self._take(user, dict(zip(texts[::2], texts[1::2], strict=True)))
+            self._take(user, _roles(hashed))
 
     def _take(self, user: str, channels: dict[str, str]) -> None:
         """Update the user's memberships to match ``channels``. Memberships that did not come from Redis are kept."""
@@ -194,3 +223,9 @@ class RedisUserDirectory:
     def _away(self, failure: Failure) -> None:
         if self._log_throttle.due("away") is not None:
             log.warn("cannot refresh users' channels from redis: {error}", error=failure.getErrorMessage())
+
+
+def _roles(hashed: Sequence[bytes]) -> dict[str, str]:
+    """Convert the reply to HGETALL to a mapping from channel to role."""
+    texts = [each.decode("utf-8", "replace") for each in hashed]
+    return dict(zip(texts[::2], texts[1::2], strict=True))

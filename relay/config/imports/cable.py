@@ -1,8 +1,11 @@
-"""Converts Cable's ``config.yaml`` to a relay configuration."""
+"""Converts Cable's ``config.yaml`` to a relay configuration.
+
+There are two formats: the one that Cable's code reads, and an earlier one that its README still shows. The earlier one
+has no ``messageRoute``, a single ``redis.address``, four Kafka topics and no ``enabled`` switches.
+"""
 
 from __future__ import annotations
 
-import json
 from typing import Final
 
 from relay.config.imports.source_file import ForeignConfig, Json
@@ -10,48 +13,54 @@ from relay.errors import ConfigError
 
 PORTS: Final = {"tcp": 1883, "tls": 1884, "udp": 1885, "ws": 1881, "wss": 1882, "quic": 1886}
 SECRET_BYTES_MIN: Final = 32
+KIND_MAX: Final = 63
 NOBODY: Final = {"anonymous": {"enabled": False}}
+USER_KIND, GROUP_KIND = 1, 2
+"""The kinds of message that the README's format exchanges with Kafka."""
+LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "error": "error", "fatal": "error"}
 
 
 def imported(old: ForeignConfig) -> Json:
     """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for Cable."""
     if not old.parts("listeners"):
         raise ConfigError("there are no listeners; is this the configuration of Cable?")
-    method = old.take("auth.method", "pass")
-    options: Json = {"kinds": _kinds(old)} | ({"passwords": False} if method == "pass" else {})
-    listeners = []
+    earlier = not old.parts("messageRoute")
+    method, secret = old.take("auth.method", "pass"), old.take("auth.secret", "")
+    routes, topics = _routes(old)
+    bridges, copies = _kafka(old, topics, earlier)
+    access, login = _access(method, secret)
+    options = _given(kinds=routes, copies=copies) | login
+    opened: list[Json] = []
+    standby: list[Json] = []
     for key in [f"listeners.{each}" for each in old.parts("listeners")]:
-        listener = _listener(old, key, options)
-        if old.take(f"{key}.autoStart", True):
-            listeners.append(listener)
-        else:
-            old.notes.append(f"{key}: omitted because autoStart is false; to enable it, add {json.dumps(listener)}")
+        listener = _listener(old, key) | _given(cable=options) | access
+        (opened if old.take(f"{key}.autoStart", False) else standby).append(listener)
     for key, port, carrier in (("httpPort", 1888, "http"), ("grpcPort", 1887, "grpc")):
         place = {"name": f"api-{carrier}", "address": f"tcp:{old.take(key, port)}"}
-        listeners.append(place | {"protocols": ["cable", carrier], "cable": options})
-    old.notes.append("httpPort, grpcPort: back ends need a key now; `relay key api NAME --role operate` makes one")
-    found: Json = {"listeners": listeners, "auth": _auth(old, method)} | _redis(old, method)
-    if old.take("clusterSize", 1) > 1:
-        found["mesh"] = {"secret": {"env": "RELAY_MESH_SECRET"}, "listen": f"tcp:{old.take('peerPort', 4567)}"}
-        old.notes.append("clusterSize: nodes find each other as a mesh, with one secret in RELAY_MESH_SECRET")
-        old.drop("discovery", "a mesh uses multicast; for etcd see docs/integrations/service-discovery.md")
-    for key in ("nodeId", "peerPort", "discovery"):
-        old.drop(key)
-    old.drop("kafka", "to write to Kafka, add a sink to `bridges`: docs/integrations/brokers.md")
+        opened.append(place | {"protocols": ["cable", carrier]})
+    old.notes.append("httpPort, grpcPort: back ends need a key now; `relay key api NAME --role admin` makes one")
+    found = _given(
+        listeners=opened, standby_listeners=standby, auth=_auth(old, method, secret),
+        redis=_redis(old, method, earlier), bridges=bridges, mesh=_mesh(old), log=_log(old),
+    )  # fmt: skip
     old.drop("trace", "spans go by OTLP over HTTP, to `tracing.url`")
     old.drop("metrics", "Prometheus reads them at /metrics")
-    old.drop("logger", "use the `log` section")
     return found
 
 
-def _listener(old: ForeignConfig, key: str, options: Json) -> Json:
+def _given(**settings: object) -> Json:
+    """Return the settings that are not empty."""
+    return {name: value for name, value in settings.items() if value}
+
+
+def _listener(old: ForeignConfig, key: str) -> Json:
     network = old.take(f"{key}.network", "")
     if network not in PORTS:
         raise ConfigError(f"{key}.network: expected one of {', '.join(PORTS)}")
     port = old.take(f"{key}.port", PORTS[network])
-    found: Json = {"name": f"{network}-{port}", "address": f"tcp:{port}", "protocols": ["cable"], "cable": options}
+    found: Json = {"name": f"{network}-{port}", "address": f"tcp:{port}", "protocols": ["cable"]}
     if network in ("ws", "wss"):
-        found |= {"protocols": ["cable", "websocket"], "websocket": {"origins": ["*"]}}
+        found |= {"protocols": ["cable", "websocket"], "websocket": {"origins": ["*"], "native": False}}
     elif network in ("udp", "quic"):
         found |= {"address": f"udp:0.0.0.0:{port}", "transport": network}
     if network in ("tls", "wss", "quic"):
@@ -60,27 +69,73 @@ def _listener(old: ForeignConfig, key: str, options: Json) -> Json:
     return found
 
 
-def _kinds(old: ForeignConfig) -> list[Json]:
-    found = []
+def _routes(old: ForeignConfig) -> tuple[list[Json], dict[int, str]]:
+    """Return the rules for ``cable.kinds``, and the Kafka topic of each kind that has one."""
+    rules, topics = [], {}
     for kind in old.parts("messageRoute"):
         key = f"messageRoute.{kind}"
-        to = old.take(f"{key}.resendType", "none")
-        if not kind.isdecimal():
-            raise ConfigError(f"{key}: a kind must be a number")
-        found.append({"kind": int(kind), "to": to if old.take(f"{key}.enabled", False) else "none"})
-        old.drop(f"{key}.kafkaTopic", "to write to Kafka, add a sink to `bridges`: docs/integrations/brokers.md")
-    return found or [{"kind": 0, "to": "none"}]
+        if not kind.isdecimal() or int(kind) > KIND_MAX:
+            raise ConfigError(f"{key}: a kind must be a number from 0 to {KIND_MAX}")
+        to, topic = old.take(f"{key}.resendType", "none"), old.take(f"{key}.kafkaTopic", "")
+        enabled = old.take(f"{key}.enabled", False)
+        rules.append({"kind": int(kind), "to": to if enabled else "none"})
+        if enabled and topic:
+            topics[int(kind)] = topic
+    return rules, topics
 
 
-def _auth(old: ForeignConfig, method: str) -> Json:
-    secret = old.take("auth.secret", "")
-    old.drop("auth")
+def _kafka(old: ForeignConfig, topics: dict[int, str], earlier: bool) -> tuple[list[Json], list[Json]]:
+    """Return the settings ``bridges`` and ``cable.copies``."""
+    servers = old.texts("kafka.brokers")
+    if not old.take("kafka.enabled", earlier) or not servers:
+        old.drop("kafka")
+        return [], []
+    sinks = {kind: _sink(kind, topic, "{user}") for kind, topic in topics.items()}
+    for kind, setting, key in ((USER_KIND, "userUpTopic", "toUser"), (GROUP_KIND, "groupUpTopic", "toChannel")):
+        if topic := old.take(f"kafka.{setting}", ""):
+            sinks[kind] = _sink(kind, topic, f"{{header.{key}}}")
+    sources = []
+    for name, setting, target in (
+        ("users", "userDownTopic", {"user": "{key}", "inbox": False, "route": f"cable.{USER_KIND}"}),
+        ("groups", "groupDownTopic", {"channel": "{key}", "metadata": {"cable.kind": str(GROUP_KIND)}}),
+    ):
+        if topic := old.take(f"kafka.{setting}", ""):
+            sources.append({"name": f"cable-{name}", "topic": topic, "start": "latest", **target})
+    if sources and sinks:
+        old.notes.append(
+            "kafka: relay delivers messages directly, and copies kinds 1 and 2 to the Up topics. If your back end "
+            "forwards them to the Down topics, set `to: none` for both in `cable.kinds`, or they will arrive twice"
+        )
+    routes = _given(sources=sources, sinks=list(sinks.values()))
+    if not routes:
+        old.notes.append("kafka: omitted, because no enabled route has a topic")
+        return [], []
+    copies = [{"kind": kind, "channel": sink["channel"]} for kind, sink in sinks.items()]
+    return [{"kind": "kafka", "servers": servers, **routes}], copies
+
+
+def _sink(kind: int, topic: str, key: str) -> Json:
+    # Cable writes the kind as a single byte.
+    headers = {"messageKind": chr(kind), "fromUser": "{user}"}
+    return {"name": f"cable-{kind}", "channel": f"cable-copies.{kind}", "topic": topic, "key": key, "headers": headers}
+
+
+def _access(method: str, secret: str) -> tuple[Json, Json]:
+    """Return the settings for a client listener, and for its ``cable`` section, if users have no passwords."""
+    anybody = {"anonymous": {"access": "public", "names": True}}
     if method == "pass":
-        old.notes.append("auth.method: as before, any client may log in as any user")
-        return {"allow_anonymous": True}
+        return anybody, {"passwords": False}
+    return (anybody, {"shared_password": secret}) if method == "static" and secret else ({}, {})
+
+
+def _auth(old: ForeignConfig, method: str, secret: str) -> Json:
+    old.drop("auth")
     if method == "jwt" and len(secret.encode()) >= SECRET_BYTES_MIN:
-        return {"jwt": [{"algorithms": ["HS256"], "secret": secret}]}
-    if method != "redis":
+        return {"jwt": [{"algorithms": ["HS256"], "secret": secret}]} | NOBODY
+    if method == "pass" or (method == "static" and secret):
+        who = "any client" if method == "pass" else "any client that knows the password"
+        old.notes.append(f"auth.method: as before, {who} may log in as any user")
+    elif method != "redis":
         cure = {
             "jwt": f"a secret of `auth.jwt` has at least {SECRET_BYTES_MIN} bytes",
             "remote": "`auth.http` posts JSON to an auth webhook",
@@ -89,14 +144,42 @@ def _auth(old: ForeignConfig, method: str) -> Json:
     return NOBODY
 
 
-def _redis(old: ForeignConfig, method: str) -> Json:
-    if not old.take("redis.enabled", False):
+def _redis(old: ForeignConfig, method: str, earlier: bool) -> Json:
+    addresses = old.texts("redis.addresses")
+    if single := old.take("redis.address", ""):
+        addresses.append(single)
+        old.notes.append("redis.address: a user's channels are the hash `cable-user-join::USER`, as in later versions")
+    if not old.take("redis.enabled", earlier and bool(addresses)):
         old.drop("redis")
         return {}
-    first, *others = old.texts("redis.addresses") or ["127.0.0.1:6379"]
-    users = {"join_prefix": old.take("redis.joinPrefix", "cable-user-join:")}
-    passwords = old.take("redis.authPrefix", "cable-user-auth:")
+    first, *seeds = addresses or ["127.0.0.1:6379"]
+    host, _, port = first.rpartition(":")
+    if not port.isdecimal():
+        raise ConfigError("redis: expected addresses of the form HOST:PORT")
+    host = host.strip("[]").replace(":", "\\:") or "127.0.0.1"
+    users = {"join_prefix": old.take("redis.joinPrefix", "cable-user-join:"), "write": True}
+    passwords, database = old.take("redis.authPrefix", "cable-user-auth:"), old.take("redis.db", 0)
     if method == "redis":
         users["auth_prefix"] = passwords
-    given = {"seeds": others, "database": old.take("redis.db", 0), "password": old.take("redis.password", "")}
-    return {"redis": {"address": f"tcp:{first}", **{k: v for k, v in given.items() if v}, "users": users}}
+    # With several addresses, Cable uses Redis Cluster, which has only database 0.
+    return _given(
+        address=f"tcp:{host}:{port}", seeds=seeds, database=0 if seeds else database,
+        password=old.take("redis.password", ""), users=users,
+    )  # fmt: skip
+
+
+def _mesh(old: ForeignConfig) -> Json:
+    size, port = max(old.take("clusterSize", 1), old.take("initSize", 1)), old.take("peerPort", 4567)
+    old.drop("nodeId")
+    if size <= 1:
+        old.drop("discovery")
+        return {}
+    old.notes.append("clusterSize: nodes find each other as a mesh, with one secret in RELAY_MESH_SECRET")
+    old.drop("discovery", "a mesh uses multicast; for etcd see docs/integrations/service-discovery.md")
+    old.drop("peers", "a mesh uses multicast; to list the nodes, use `mesh.find`")
+    return {"secret": {"env": "RELAY_MESH_SECRET"}, "listen": f"tcp:{port}"}
+
+
+def _log(old: ForeignConfig) -> Json:
+    level = old.take("logger.level", old.take("logLevel", ""))
+    return _given(level=LEVELS.get(level), format=old.take("logger.format", "") == "json" and "json")

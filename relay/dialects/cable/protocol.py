@@ -9,6 +9,7 @@ call, so a body is never written in parts.
 
 from __future__ import annotations
 
+import hmac
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
@@ -28,6 +29,7 @@ from relay.wire.message import Fields, Message
 
 IDS: Final = 0x10000
 TABLES_KNOWN_MAX: Final = 64
+WRONG_PASSWORD: Final = "the password is not the listener's cable.shared_password"
 
 
 class EncodedMessage(SharedEncoding):
@@ -46,6 +48,8 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
         self._table = _table_of(setting.listener.cable)
+        self._copies = _copies_of(setting.listener.cable)
+        self._client = ""
         self._hello_sent = self._welcomed = False
         self._calls: dict[bytes, int] = {}
         """Maps the Cable ID of each call that the client has not answered to the core's sequence number."""
@@ -57,7 +61,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
 
     def take(self, frame: bytes) -> Iterable[Message]:
         # Fast path: from one user to another.
-        plain = packets.to_user(frame) if self._hello_sent else None
+        plain = packets.to_user(frame) if self._hello_sent and not self._copies else None
         if plain is not None and (not self._table or self._table.get(plain[0]) == "user"):
             kind, user, payload = plain
             return (Message(kinds.PUSH, NAMES[kind], payload, codec_of(payload), 0, 0, {kinds.USER: user}),)
@@ -119,7 +123,14 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             raise errors.RemoteProtocolError("CONNECT is expected first")
         self._hello_sent = True
         _, user, client, password = body.byte(), body.text(), body.text(), body.text()
-        if not self.setting.listener.cable.passwords:
+        self._client = client
+        options = self.setting.listener.cable
+        shared = str(options.shared_password)
+        if shared and not hmac.compare_digest(password.encode(), shared.encode()):
+            self._coded(packets.CONNACK, mapping.AUTH_FAILED)
+            self.line.rejected(errors.Unauthenticated(WRONG_PASSWORD), kinds.HELLO)
+            raise errors.RemoteProtocolError(WRONG_PASSWORD)
+        if shared or not options.passwords:
             password = ""
         if is_token(password):
             return hello(Login(user=user, device=client, token=password, client=self.name))
@@ -128,6 +139,14 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
     def _message(self, kind: int, properties: Properties, payload: bytes) -> Iterable[Message]:
         named: To = "user" if USER in properties else "channel" if CHANNEL in properties else "procedure"
         to = self._table.get(kind) if self._table else named
+        if kind not in self._copies:
+            return self._routed(to, kind, properties, payload)
+        about = {"toUser": properties.get(USER), "toChannel": properties.get(CHANNEL), "fromClient": self._client}
+        copy = _with(kinds.PUBLISH, self._copies[kind], {}, payload, more={k: v for k, v in about.items() if v})
+        routed = self._routed(to, kind, properties, payload)
+        return (*routed, copy) if routed or to == "none" else NOTHING
+
+    def _routed(self, to: To | None, kind: int, properties: Properties, payload: bytes) -> tuple[Message, ...]:
         if to == "user" and USER in properties:
             return (_with(kinds.PUSH, NAMES[kind], properties, payload, fields={kinds.USER: properties.pop(USER)}),)
         if to == "channel" and CHANNEL in properties:
@@ -234,3 +253,8 @@ def _id_of(call: Message) -> bytes:
 @lru_cache(TABLES_KNOWN_MAX)
 def _table_of(options: Options) -> dict[int, To]:
     return {each.kind: each.to for each in options.kinds}
+
+
+@lru_cache(TABLES_KNOWN_MAX)
+def _copies_of(options: Options) -> dict[int, str]:
+    return {each.kind: each.channel for each in options.copies}

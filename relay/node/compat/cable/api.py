@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import parse_qsl
 
+import attrs
 import msgspec
 
 from relay import errors
@@ -18,14 +19,19 @@ from relay.admin.auth import CHALLENGE, THIS_MACHINE, ApiKeyAuthenticator, trace
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.rest import problems
 from relay.admin.rest.csrf import has_fetch_metadata, is_cross_origin
-from relay.admin.schema import channels, cluster, messages, node, sessions, users
+from relay.admin.schema import channels, cluster, listeners, messages, node, sessions, status, users
 from relay.admin.schema.base import PAGE_MAX, Operation, Reply
 from relay.admin.schema.base import Request as Asked
+from relay.config import Config, Listener
 from relay.dialects.cable.mapping import KIND, NAMES, TO_ALL, codec_of
 from relay.dialects.length_prefixed import whole
+from relay.dialects.registry import CABLE, GRPC
 from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
 from relay.http.site import Route
 from relay.wire import kinds, names
+
+if TYPE_CHECKING:
+    from relay.bridges.redis.users import RedisUserDirectory
 
 Answer = TypeVar("Answer", bound=Reply)
 Reached = tuple[int, int]
@@ -36,12 +42,30 @@ PARAMETERS_MAX: Final = 16
 TEXT: Final = (b"Content-Type", b"text/plain; charset=utf-8")
 
 
+@attrs.frozen
+class CableContext:
+    """The parts of a node that Cable's API uses.
+
+    Attributes:
+        listeners: Returns all of the node's listeners by label, including those that are not open.
+        directory: The users' channels in Redis, if the node has ``redis.users``.
+    """
+
+    dispatcher: AdminDispatcher
+    keys: ApiKeyAuthenticator
+    config: Config
+    listeners: Callable[[], Mapping[str, Listener]]
+    directory: RedisUserDirectory | None = None
+
+
 class CableApi:
     """Runs Cable's API methods on behalf of one caller. Every method may raise ``RelayError``."""
 
-    def __init__(self, dispatcher: AdminDispatcher, caller: Caller) -> None:
-        self._dispatcher = dispatcher
+    def __init__(self, context: CableContext, caller: Caller) -> None:
+        self._context = context
         self._caller = caller
+        directory = context.directory
+        self._directory = directory if directory is not None and directory.writes(caller.realm or "default") else None
 
     async def is_online(self, user: str) -> bool:
         """Return whether the user has a session on any node."""
@@ -82,16 +106,38 @@ class CableApi:
         """Make the user a member of these channels."""
         for channel, role in _some(roles):
             await self._ask(channels.SUBSCRIBE, channel=channel, user=user, role=role)
+        if self._directory is not None:
+            await self._directory.add(user, roles)
 
     async def leave(self, user: str, roles: Mapping[str, str]) -> None:
         """Remove the user from these channels."""
         for channel, _ in _some(roles):
             await self._ask(channels.UNSUBSCRIBE, channel=channel, user=user)
+        if self._directory is not None:
+            await self._directory.remove(user, list(roles))
 
     async def channels_of(self, user: str) -> dict[str, str]:
         """Return the user's channels, with the user's role in each."""
         found = await self._ask(users.SHOW_USER, user=user)
-        return {names.to_text(each.channel): each.role for each in found.memberships}
+        stored = {} if self._directory is None else await self._directory.stored(user)
+        return {names.to_text(each.channel): each.role for each in found.memberships} | stored
+
+    async def switch_listeners(self, network: str, on: bool) -> None:
+        """Start or stop the listeners for one of Cable's networks, such as ``wss``, on every node."""
+        view = await self._ask(status.STATUS)
+        labels = [label for label, each in self._context.listeners().items() if network_of(each) == network]
+        if not network or not labels:
+            raise errors.NotFound(f"no listener or standby listener serves Cable's clients over {network!r}")
+        config = self._context.config
+        # Outside a cluster, each worker appears as a node, although the workers share their listeners.
+        nodes = [each.node for each in view.views] if config.cluster is not None or config.workers == 1 else [""]
+        operation: Operation[Any, Any] = listeners.START_LISTENER if on else listeners.STOP_LISTENER
+        for number in nodes:
+            for label in labels:
+                await self._ask(operation, listener=label, node=number)
+        if view.missing:
+            silent = ", ".join(each.node for each in view.missing)
+            raise errors.Unavailable(f"these nodes did not answer, so their listeners are unchanged: {silent}")
 
     async def users_of(self, number: str) -> list[str]:
         """List the users on node ``number``, or on all nodes if it is empty."""
@@ -114,8 +160,19 @@ class CableApi:
             request: Asked = msgspec.convert(fields, operation.request)
         except msgspec.ValidationError as error:
             raise errors.BadBody(str(error)) from None
-        reply: Answer = await self._dispatcher.execute(operation, request, self._caller)
+        reply: Answer = await self._context.dispatcher.execute(operation, request, self._caller)
         return reply
+
+
+def network_of(listener: Listener) -> str:
+    """Return Cable's name for a listener's network, or "" if it serves no Cable clients or also serves the API."""
+    if CABLE not in listener.protocols or not {"http", GRPC}.isdisjoint(listener.protocols):
+        return ""
+    if listener.transport != "stream":
+        return listener.transport
+    if "websocket" in listener.protocols:
+        return "ws" if listener.tls is None else "wss"
+    return "tcp" if listener.tls is None else "tls"
 
 
 def _name(kind: int) -> str:
@@ -196,17 +253,17 @@ def _sent(methods: CableApi, request: Request, data: bytes) -> Awaitable[Reached
     return methods.send_to_all(kind, data)
 
 
-async def _serve(dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request: Request) -> Response:
+async def _serve(context: CableContext, request: Request) -> Response:
     if is_cross_origin(request):
         # /kickUser changes state with a GET request, which any web page can make a browser send.
         raise HttpError(HTTPStatus.FORBIDDEN, "pages of other origins may not use this API")
-    found = keys.backend_caller(request)
+    found = context.keys.backend_caller(request)
     caller = traced(found if isinstance(found, Caller) else await found, request)
     if caller.source == THIS_MACHINE and not has_fetch_metadata(request):
         raise HttpError(HTTPStatus.UNAUTHORIZED, "without an API key, use localhost or 127.0.0.1", CHALLENGE)
     data = await request.read()
     try:
-        result = await _answer(CableApi(dispatcher, caller), request, data)
+        result = await _answer(CableApi(context, caller), request, data)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the request cannot be read: {error}") from None
     except errors.RelayError as error:
@@ -217,9 +274,7 @@ async def _serve(dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request
     return Response(msgspec.json.encode(result), headers=[JSON, NO_STORE])
 
 
-def routes(
-    dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int, ready: Callable[[], bool]
-) -> list[Route]:
+def routes(context: CableContext, ready: Callable[[], bool]) -> list[Route]:
     """Return the HTTP routes of Cable's API. ``ready`` reports the node's readiness for ``/health``."""
 
     async def health(request: Request) -> Response:
@@ -227,7 +282,7 @@ def routes(
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "the node is not ready")
         return Response(b"ok", headers=[TEXT, NO_STORE])
 
-    serve, limits = partial(_serve, dispatcher, keys), RouteLimits(request_bytes_max, 60.0, None)
+    serve, limits = partial(_serve, context), RouteLimits(context.config.api.request_bytes_max, 60.0, None)
     paths = {
         "GET": ("/inspect", "/isOnline", "/kickUser", "/listChannels", "/listUsers"),
         "POST": ("/kickNode", "/sendToAll", "/sendToUser", "/sendToChannel", "/joinChannel", "/leaveChannel"),

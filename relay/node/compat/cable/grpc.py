@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from relay import errors
-from relay.admin.auth import ApiKeyAuthenticator, traced
-from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.auth import traced
+from relay.admin.dispatcher import Caller
 from relay.admin.grpc.error_details import ended
 from relay.admin.rest import problems
 from relay.http.message import Request
-from relay.node.compat.cable.api import CableApi
+from relay.node.compat.cable.api import CableApi, CableContext
 from relay.wire.protobuf_fields import FlatMessage, Malformed, flat, read_fields
 
 PREFIX: Final = "/pb.CableService/"
@@ -18,15 +18,15 @@ PATHS: Final = tuple(
     PREFIX + each
     for each in (
         "IsOnline", "KickUser", "KickNode", "SendToAll", "SendToUser", "SendToChannel", "JoinChannel", "LeaveChannel",
-        "ListChannels",
+        "ListChannels", "StartListener", "StopListener",
     )
 )  # fmt: skip
 
 
-async def answer(dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request: Request, message: bytes) -> bytes:
+async def answer(context: CableContext, request: Request, message: bytes) -> bytes:
     """Authenticate and run a request for one of ``PATHS``, and return the encoded response."""
-    found = keys.backend_caller(request)
-    methods = CableApi(dispatcher, traced(found if isinstance(found, Caller) else await found, request))
+    found = context.keys.backend_caller(request)
+    methods = CableApi(context, traced(found if isinstance(found, Caller) else await found, request))
     try:
         return await _answer(methods, request.path.removeprefix(PREFIX), message)
     except (Malformed, UnicodeDecodeError) as error:
@@ -54,6 +54,8 @@ async def _answer(methods: CableApi, name: str, message: bytes) -> bytes:
             return flat(*((1, flat((1, key.encode()), (2, role.encode()))) for key, role in roles.items()))
         case "KickUser":
             await methods.kick_user(whom)
+        case "StartListener" | "StopListener":
+            await methods.switch_listeners(whom, name == "StartListener")
         case _:
             entries = [
                 FlatMessage(each) for field, each in read_fields(message) if field == 2 and isinstance(each, bytes)

@@ -15,17 +15,22 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.admin.auth import hash_of
 from relay.bench.ports import free_port
 from relay.test.support.servers.node_process import NodeProcess
-from relay.test.unit.dialects.test_cable import ACCEPTED, KICKED, PING, PONG, TO_CHANNEL, TO_USER, connect
+from relay.test.unit.dialects.test_cable import ACCEPTED, AUTH_FAILED, KICKED, PING, PONG, TO_CHANNEL, TO_USER, connect
 from relay.wire.protobuf_fields import flat
 
 KEY: Final = "a-key-of-the-back-end"
+ADMIN_KEY: Final = "a-key-of-the-operator"
 WAIT_S: Final = 60
 
 
 @functools.cache
 def node() -> tuple[NodeProcess, int]:
     """One for all of them, and its port for TCP, UDP and both APIs."""
-    found = NodeProcess({"api": {"keys": [{"name": "shop", "role": "operate", "hash": hash_of(KEY)}]}})
+    roles = {"operate": KEY, "admin": ADMIN_KEY}
+    keys = [{"name": role, "role": role, "hash": hash_of(key)} for role, key in roles.items()]
+    found = NodeProcess({"api": {"keys": keys}})
+    standby = {"name": "later", "address": f"tcp:{free_port()}:interface=127.0.0.1", "protocols": ["cable"]}
+    found.config["standby_listeners"] = [standby | {"anonymous": {"access": "off"}}]
     port = free_port()
     found.config["listeners"] += [
         {"address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["cable", "http", "grpc"]},
@@ -119,3 +124,23 @@ class BackEnds(SynchronousTestCase):
         self.assertEqual([call("LeaveChannel", user, (2, role)), call("ListChannels", user)], [b"", b""])
         call("KickUser", user)
         self.assert_got(KICKED)
+
+    def test_grpc_starts_and_stops_listeners_by_network(self) -> None:
+        """This opens the standby listener with its own access rules, and leaves the one with the API alone."""
+        channel = grpc.insecure_channel(f"127.0.0.1:{self.port}", [("grpc.enable_http_proxy", 0)])
+        self.addCleanup(channel.close)
+        address = "127.0.0.1", int(node()[0].config["standby_listeners"][0]["address"].split(":")[1])
+
+        def call(method: str, network: bytes = b"tcp", key: str = ADMIN_KEY) -> grpc.StatusCode:
+            asked = channel.unary_unary(f"/pb.CableService/{method}")
+            return asked.future(flat((1, network)), WAIT_S, metadata=[("x-api-key", key)]).code()
+
+        self.assertEqual(call("StartListener", key=KEY), grpc.StatusCode.PERMISSION_DENIED)
+        self.assertEqual({call("StartListener", each) for each in (b"wss", b"")}, {grpc.StatusCode.NOT_FOUND})
+        for _ in range(2):
+            self.assertEqual(call("StopListener"), grpc.StatusCode.OK)
+            self.assertRaises(ConnectionRefusedError, socket.create_connection, address)
+            self.assertEqual([call("StartListener"), call("StartListener")], [grpc.StatusCode.OK] * 2)
+            with socket.create_connection(address, WAIT_S) as client:
+                client.sendall(connect("u9"))
+                self.assertEqual(client.recv(len(AUTH_FAILED)), AUTH_FAILED)

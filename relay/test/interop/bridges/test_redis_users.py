@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import signal
 import time
 from typing import Any
+from urllib.request import ProxyHandler, build_opener
 
 from twisted.internet import reactor
 from twisted.internet.defer import inlineCallbacks
@@ -18,6 +20,7 @@ from relay.client.aio import connect
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import Unauthenticated
 from relay.test.interop.bridges.test_redis_links import LinksTestCase
+from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess, sharing
 
 
@@ -30,6 +33,27 @@ class UserTests(SynchronousTestCase):
         config = {"redis": {"users": users, "silent_s": 3.0}, "auth": {"order": ["anonymous"]}}
         with sharing(1, config) as (self.redis, (self.node,)):
             asyncio.run(self.scenario())
+
+    def test_cable_api_maintains_the_hashes(self):
+        """With ``write``, joining, leaving and listing use Redis, as they do in Cable."""
+        redis = RedisProcess().start()
+        self.addCleanup(redis.close)
+        users = {"address": redis.address, "users": {"write": True}}
+        node = NodeProcess({"redis": users, "api": {"this_machine": "operate"}})
+        self.addCleanup(node.close)
+        node.config["listeners"][0]["protocols"] = ["http", "cable"]
+        node.start()
+
+        def ask(path, **channels):
+            body = json.dumps({"uid": "ann", "channels": channels}).encode() if channels else None
+            with build_opener(ProxyHandler({})).open(node.page + path, body, 60) as response:
+                return response.read()
+
+        redis.ask("HSET", "cable-user-join::ann", "old", "guest")
+        ask("joinChannel", new="owner")
+        self.assertEqual(json.loads(ask("listChannels?uid=ann")), {"old": "guest", "new": "owner"})
+        ask("leaveChannel", old="")
+        self.assertEqual(redis.call("HGETALL", "cable-user-join::ann"), [b"new", b"owner"])
 
     async def scenario(self) -> None:
         """Everything, in turn."""

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from relay.bridges.brokers.to_broker import RecordExporter
 from relay.config import Config
 from relay.config.loader import load as config_load
 from relay.errors import ConfigError
 from relay.node.checks.config import problems
 from relay.test.integration.cli.test_cli_config import CommandCase
+from relay.wire import kinds
+from relay.wire.message import Message
 
 CABLE = """
 clusterSize: 1
@@ -21,9 +24,22 @@ messageRoute:
   0: {enabled: true, resendType: user, kafkaTopic: chat}
   1: {enabled: false, resendType: all}
 listeners:
-  - {network: tcp, port: 2883, queueSize: 1024}
-  - {network: ws}
-  - {network: udp}
+  - {network: tcp, port: 2883, queueSize: 1024, autoStart: true}
+  - {network: ws, autoStart: true}
+  - {network: udp, autoStart: true}
+"""
+CABLE_README = """
+logLevel: warn
+initSize: 2
+listeners: [{network: tcp, port: 2883, autoStart: true, tls: {certFile: "", keyFile: ""}}]
+redis: {address: "cache:6380"}
+kafka: {brokers: ["log:9092"], userUpTopic: uu, userDownTopic: ud, groupUpTopic: gu, groupDownTopic: gd}
+"""
+TELEPORT = """
+old: {listen_address: "0.0.0.0:9090"}
+new: {network: kcp, local_ip: 127.0.0.1, listen_port: 9091}
+local: {network: unixpacket, listen_address: /run/a.sock}
+client: {listen_port: 0, redial_times: 3}
 """
 DUE = """
 mode = "debug"
@@ -85,24 +101,64 @@ class Imports(CommandCase):
         self.assertEqual([(each.kind, each.to) for each in found.listeners[0].cable.kinds], [(0, "user"), (1, "none")])
         assert found.redis is not None and found.redis.users is not None
         self.assertEqual((found.redis.database, found.redis.users.auth_prefix), (2, "cable-user-auth:"))
-        for key in ("pprof", "kafka", "messageRoute.0.kafkaTopic", "listeners.0.queueSize"):
+        for key in ("pprof", "listeners.0.queueSize"):
             self.assertIn(f"# {key}: ", remarks)
         self.assertNotIn("hidden", remarks)
 
     def test_cable_logins(self) -> None:
-        """Anonymous clients come in only where anybody did; a way that cannot be carried over lets nobody in."""
-        for method, anybody, issuers in (("pass", True, 0), ("jwt", False, 1), ("static", False, 0)):
+        """Anonymous clients are accepted only where Cable checked no user; an unsupported method admits nobody."""
+        for method, issuers in (("pass", 0), ("jwt", 1), ("static", 0), ("remote", 0)):
+            anybody = method in ("pass", "static")
             found, remarks = self.imported("cable", "config.yaml", CABLE.replace("METHOD", method))
-            self.assertEqual((found.auth.allow_anonymous, len(found.auth.jwt)), (anybody, issuers))
-            self.assertEqual("no client can log in" in remarks, method == "static")
+            public = [each.anonymous is not None for each in found.listeners]
+            self.assertEqual((public, len(found.auth.jwt)), ([anybody] * 3 + [False] * 2, issuers))
+            self.assertFalse(found.auth.anonymous.enabled)
+            self.assertEqual(bool(found.listeners[0].cable.shared_password), method == "static")
+            self.assertEqual("no client can log in" in remarks, method == "remote")
 
-    def test_cable_listener_without_auto_start_becomes_a_comment(self) -> None:
+    def test_cable_listener_without_auto_start_is_on_standby(self) -> None:
         """Its port stays closed, and its certificate need not exist."""
-        stopped = "  - {network: tls, autoStart: false, tls: {certFile: cert.pem, keyFile: key.pem}}\n"
-        found, remarks = self.imported("cable", "config.yaml", CABLE.replace("METHOD", "pass") + stopped)
+        stopped = "  - {network: tls, tls: {certFile: cert.pem, keyFile: key.pem}}\n"
+        found, _ = self.imported("cable", "config.yaml", CABLE.replace("METHOD", "pass") + stopped)
         self.assertNotIn("tcp:1884", [each.address for each in found.listeners])
-        self.assertIn("# listeners.3: omitted", remarks)
-        self.assertIn("tcp:1884", remarks)
+        self.assertEqual([each.address for each in found.standby_listeners], ["tcp:1884"])
+
+    def test_cable_redis_cluster_keeps_all_addresses(self) -> None:
+        """Cable ignores the database number in that case."""
+        text = CABLE.replace('"10.0.0.5:6379"', '"[fd00::5]:6379", "10.0.0.7:6379"').replace("METHOD", "pass")
+        redis = self.imported("cable", "config.yaml", text)[0].redis
+        self.assertEqual((redis.address, redis.seeds, redis.database), ("tcp:fd00\\:\\:5:6379", ("10.0.0.7:6379",), 0))
+
+    def test_cable_kafka_records_have_cables_headers(self) -> None:
+        """Metadata cannot stand in for the sender."""
+        found, _ = self.imported("cable", "config.yaml", CABLE.replace("METHOD", "pass"))
+        (bridge,), (copy,) = found.bridges, found.listeners[0].cable.copies
+        exporter = RecordExporter(bridge.sinks[0], bridge, 0, None)
+        metadata = {kinds.METADATA: {"toUser": "bob", "fromUser": "forged"}}
+        event = Message(kinds.EVENT, copy.channel, b"hi", kinds.TEXT, 0, 0, metadata | {kinds.FROM_USER: "ann"})
+        record = exporter.published("default", event)
+        self.assertEqual((bridge.servers, record.topic, record.value), (("10.0.0.6:9092",), "chat", b"hi"))
+        self.assertLessEqual({"messageKind": "\0", "toUser": "bob", "fromUser": "ann"}.items(), record.headers.items())
+        event.fields = metadata
+        self.assertNotIn("fromUser", exporter.published("default", event).headers)
+
+    def test_cable_readme_format_is_converted(self) -> None:
+        """Messages go where their properties say, and Redis and Kafka are used without an ``enabled`` setting."""
+        found, _ = self.imported("cable", "config.yaml", CABLE_README)
+        options, (bridge,) = found.listeners[0].cable, found.bridges
+        self.assertEqual((options.kinds, [each.kind for each in options.copies]), ((), [1, 2]))
+        self.assertEqual((found.redis.address, found.log.level), ("tcp:cache:6380", "warn"))
+        self.assertEqual([each.topic for each in (*bridge.sinks, *bridge.sources)], ["uu", "gu", "ud", "gd"])
+        self.assertIsNotNone(found.mesh)
+
+    def test_teleport_servers_become_listeners(self) -> None:
+        """Each section with a port is one, in the format of Teleport 3 or of erpc. Clients are not."""
+        found, remarks = self.imported("teleport", "config.yaml", TELEPORT)
+        self.assertEqual(
+            [(each.address, each.transport) for each in found.listeners],
+            [("tcp:9090", "stream"), ("udp:127.0.0.1:9091", "kcp"), ("unixpacket:/run/a.sock", "stream")],
+        )
+        self.assertIn("# client.redial_times: ", remarks)
 
     def test_due_servers_on_one_port_share_a_listener(self) -> None:
         """TCP and WebSocket have the same port in due's sample configuration."""

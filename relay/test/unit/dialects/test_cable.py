@@ -11,7 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.config import Listener
-from relay.config.cable import Cable, CableKind
+from relay.config.cable import Cable, CableCopy, CableKind
 from relay.core.identity import Identity
 from relay.dialects.cable import packets
 from relay.protocols.cable_udp import CablePort
@@ -137,6 +137,29 @@ class CableTests(FramedCase):
         self.assertIn(b"protocol: cable", self.said(client, request_head("/", "cable")).lower())
         parts = (client_frame(BINARY, each, MASK) for each in (CONNECT[:5], CONNECT[5:] + PING))
         self.assertEqual(self.said(client, *parts), server_frame(BINARY, ACCEPTED) + server_frame(BINARY, PONG))
+
+    def test_shared_password_is_required(self) -> None:
+        """A client without it gets no session, even if it sends more packets at once."""
+        self.use(cable=Cable(shared_password="tok"))
+        self.assertEqual(self.said(self.door.connect(), CONNECT), ACCEPTED)
+        client = self.door.connect()
+        self.assertEqual((self.said(client, connect("ann") + TO_USER)[:4], client.ended), (AUTH_FAILED, "half"))
+        self.assertNotIn("ann", self.core.hub.realms["default"].users)
+
+    def test_copies_are_published(self) -> None:
+        """The original is still delivered, and a message that is dropped for lack of a destination has no copy."""
+        rules = CableKind(kind=0, to="user"), CableKind(kind=1, to="none")
+        copies = tuple(CableCopy(kind=kind, channel=f"copies.{kind}") for kind in (0, 1))
+        self.use(cable=Cable(kinds=rules, copies=copies))
+        self.native.send(kinds.SUBSCRIBE, "copies.*")
+        self.assertEqual(self.said(self.client("u7", "phone"), TO_USER, HELLO, TO_CHANNEL), TO_USER)
+        self.assertEqual(
+            [(each.name, each.body, each.get(kinds.METADATA)) for each in self.native.take(kinds.EVENT)],
+            [
+                ("copies.0", b"hi", {"toUser": "u7", "fromClient": "phone"}),
+                ("copies.1", b"hi", {"toChannel": "c1", "fromClient": "phone"}),
+            ],
+        )
 
     def test_origin_of_go_client_is_ignored(self) -> None:
         """A browser with that origin is still rejected, and so is any other origin."""
