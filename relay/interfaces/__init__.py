@@ -41,6 +41,7 @@ from relay.interfaces.storage import IHistory as IHistory
 from relay.interfaces.storage import ILastValues as ILastValues
 from relay.interfaces.storage import IPresence as IPresence
 from relay.interfaces.storage import IQueueStore as IQueueStore
+from relay.interfaces.storage import IRunHistory as IRunHistory
 from relay.interfaces.storage import ISessionStore as ISessionStore
 from relay.interfaces.storage import ISharedHistory as ISharedHistory
 from relay.interfaces.transport import IAdmission as IAdmission

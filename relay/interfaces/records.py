@@ -59,6 +59,25 @@ class HistoryAppend(msgspec.Struct, gc=False):
     error: RelayError | None = None
     digest: int = 0
     """A hash of the content (at most 63 bits; 0 if unknown). Reusing ``key`` with other content is a ``Conflict``."""
+    more: Sequence[bytes] = ()
+    """The frames that follow ``frame`` at consecutive offsets, which makes this record a run. See ``IRunHistory``."""
+    partly_stored: int = 0
+    """The number of frames of a run that were stored before ``error`` stopped the rest."""
+
+    def split(self) -> list[HistoryAppend]:
+        """Return one record, with its own result, for each frame of this run."""
+        if not self.more:
+            return [self]
+        singles = [
+            HistoryAppend(self.realm, self.channel, frame, self.at_ms, self.retention, self.expires_ms)
+            for frame in (self.frame, *self.more)
+        ]
+        for index, each in enumerate(singles):
+            if self.error is not None and index >= self.partly_stored:
+                each.error = self.error
+            elif self.offset:
+                each.offset, each.epoch = self.offset + index, self.epoch
+        return singles
 
 
 class Publication(msgspec.Struct, frozen=True, gc=False):

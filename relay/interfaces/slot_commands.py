@@ -5,7 +5,7 @@
 ::
 
     command   MessagePack [life, number, operation]
-    append    ["append", [[realm, channel, frame, at_ms, retention, expires_ms, key, digest, retained]…]]
+    append    ["append", [[realm, channel, frame, at_ms, retention, expires_ms, key, digest, retained, [frame…]]…]]
     purge     ["purge", realm, channel]
     forget    ["forget", [[realm, channel, last]…]]     purge the channels with no newer publication
     keys      ["keys", index]              expire the idempotency keys stored before ``index``
@@ -29,7 +29,7 @@ it is proposed. The result depends only on the command and the state, never on a
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Annotated, Any, Final
 
@@ -53,7 +53,10 @@ Whole = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class AppendRow(msgspec.Struct, array_like=True, gc=False):
-    """The log encoding of a ``HistoryAppend``. ``retention`` is (messages, bytes, milliseconds)."""
+    """The log encoding of a ``HistoryAppend``. ``retention`` is (messages, bytes, milliseconds).
+
+    ``more`` must be empty below feature level 1, because earlier releases would ignore it.
+    """
 
     realm: str
     channel: str
@@ -64,6 +67,7 @@ class AppendRow(msgspec.Struct, array_like=True, gc=False):
     key: str = ""
     digest: Whole = 0
     retained: bool = False
+    more: Sequence[bytes] = ()
 
 
 class Appends(msgspec.Struct, array_like=True, tag="append", gc=False):
@@ -321,7 +325,7 @@ def appends_of(batch: Iterable[HistoryAppend]) -> Appends:
         AppendRow(
             each.realm, each.channel, each.frame, each.at_ms,
             (each.retention.messages_max, each.retention.bytes_max, each.retention.age_ms_max),
-            each.expires_ms, each.key, each.digest, each.retained,
+            each.expires_ms, each.key, each.digest, each.retained, each.more,
         )
         for each in batch
     ])  # fmt: skip
@@ -371,7 +375,7 @@ def batch_of(operation: Operation) -> list[Any]:
     return [
         HistoryAppend(
             each.realm, each.channel, each.frame, each.at_ms, _retention(*each.retention), each.expires_ms, each.key,
-            0, each.retained, digest=each.digest,
+            0, each.retained, digest=each.digest, more=each.more,
         )
         for each in operation.rows
     ]  # fmt: skip

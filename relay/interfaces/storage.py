@@ -76,6 +76,17 @@ class ISharedHistory(IHistory):
     """
 
 
+class IRunHistory(IHistory):
+    """A history that accepts runs: records that hold several frames for one channel (``HistoryAppend.more``).
+
+    A run passes through the store as one item, so that most of the cost is paid once rather than for each frame. It has
+    no idempotency key and is not retained. Its ``offset`` is that of its first frame.
+    """
+
+    def takes_run(realm: str, channel: str, count: int, size: int) -> bool:
+        """Return whether ``count`` frames with a total of ``size`` bytes may be appended as one record."""
+
+
 class IEventHistory(IHistory):
     """An in-memory history that stores event objects directly, and encodes them only when they are read."""
 

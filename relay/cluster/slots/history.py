@@ -13,28 +13,37 @@ from typing import Final
 from msgspec import structs
 from zope.interface import implementer
 
+from relay.cluster.feature_level import LEVEL_1
 from relay.cluster.slots.batching import CommandBatcher
 from relay.cluster.slots.manager import SlotManager
 from relay.errors import RelayError, Unavailable
-from relay.interfaces import ISharedHistory
+from relay.interfaces import IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
 from relay.interfaces.slot_commands import PurgeChannel, appends_of
 
 ROW_BYTES: Final = 96
 """An upper bound for a publication's overhead in a command, excluding its frame and names."""
+FRAME_BYTES: Final = 5
+"""The same for each further frame of a run."""
 
 
-@implementer(ISharedHistory)
+@implementer(ISharedHistory, IRunHistory)
 class SlotHistory:
     """The replicated history store. ``command_bytes_max`` is ``cluster.proposal_bytes_max``."""
 
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
+        self._command_bytes_max = command_bytes_max
         self._pieces = CommandBatcher(slots, command_bytes_max, _routing_key, appends_of, _take)
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
         self._pieces.send(batch, done)
+
+    def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
+        """Return whether every node can apply a run, and this one fits in a command."""
+        size += _overhead(len(realm) + len(channel), count - 1)
+        return self._slots.allows(LEVEL_1) and size <= self._command_bytes_max
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history."""
@@ -81,9 +90,14 @@ def _unavailable(why: str) -> HistoryResult:
 
 
 def _routing_key(append: HistoryAppend) -> tuple[str, str, int]:
-    names = len(append.realm) + len(append.channel) + len(append.key)
-    return append.realm, append.channel, len(append.frame) + 4 * names + ROW_BYTES
+    overhead = _overhead(len(append.realm) + len(append.channel) + len(append.key), len(append.more))
+    return append.realm, append.channel, len(append.frame) + sum(map(len, append.more)) + overhead
+
+
+def _overhead(name_characters: int, further_frames: int) -> int:
+    return ROW_BYTES + 4 * name_characters + FRAME_BYTES * further_frames
 
 
 def _take(append: HistoryAppend, found: HistoryAppend) -> None:
     append.offset, append.epoch, append.repeated, append.error = found.offset, found.epoch, found.repeated, found.error
+    append.partly_stored = found.partly_stored

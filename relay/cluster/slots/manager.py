@@ -267,6 +267,10 @@ class SlotManager:
         """Whether the groups are running, but accept no requests until the planned imports have finished."""
         return bool(self.numbered) and not self._by_slot
 
+    def allows(self, level: int) -> bool:
+        """Return whether commands of this feature level may be proposed."""
+        return self._groups is not None and self._groups.level.allows(level)
+
     def of(self, realm: str, name: str) -> SlotGroup:
         """Return the group that owns a channel or queue. Raises ``Unavailable`` unless the groups are serving."""
         if not self._by_slot:

@@ -89,9 +89,11 @@ class SlotMachine:
         for each in entry.batch if entry.taken and command and type(command.operation) is Appends else ():
             place = each.realm, each.channel
             if each.error is None and not each.repeated and (each.retained or place not in unheard):
-                publication = Publication(each.offset, each.at_ms, each.expires_ms, each.frame, each.retained)
-                if self._told(each.realm, each.channel, each.epoch, publication) is False:
-                    unheard.add(place)
+                for offset, frame in enumerate((each.frame, *each.more), each.offset):
+                    publication = Publication(offset, each.at_ms, each.expires_ms, frame, each.retained)
+                    if self._told(each.realm, each.channel, each.epoch, publication) is False:
+                        unheard.add(place)
+                        break
         values = command.operation if entry.taken and command else None
         if type(values) is SetLastValues and self.on_values is not None:
             self.on_values(values_of(values))

@@ -31,7 +31,7 @@ from relay.core.channels.shared_subscriptions import SharedSubscriptions
 from relay.core.frame_order import HISTORY, FrameSequencer
 from relay.core.idempotency import check_key, digest_of
 from relay.core.internode.outbound import NOBODY, answer_with, publish_elsewhere
-from relay.interfaces import IEventHistory, IHistory, ISharedHistory
+from relay.interfaces import IEventHistory, IHistory, IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryResult, Publication, Retention
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
@@ -55,7 +55,7 @@ _LOOKED_AT: Final = kinds.NO_ECHO | kinds.RETAINED
 class HistoryPolicy:
     """The storage settings of a channel with history, precomputed from its rule."""
 
-    __slots__ = ("durable", "keep", "options", "retention", "rule", "shared", "store", "ttl_ms")
+    __slots__ = ("durable", "keep", "options", "retention", "rule", "runs", "shared", "store", "ttl_ms")
 
     def __init__(self, rule: ChannelRule, options: ChannelHistory, apart: bool = False) -> None:
         self.rule = rule
@@ -65,6 +65,8 @@ class HistoryPolicy:
         """The store's fast append method. It is set only if the store accepts event objects and the channel's rule does
         not modify events.
         """
+        self.runs: IRunHistory | None = None
+        """The store, if it accepts several frames in one record."""
         self.durable = apart or options.kind != "memory"
         """Whether writes are asynchronous, so that delivery has to wait for them."""
         self.shared = False
@@ -169,6 +171,7 @@ class HistoryManager:
                 raise errors.Unavailable("this node has no store for this channel")
             plan.store = store
             plan.shared = ISharedHistory.providedBy(store)
+            plan.runs = IRunHistory(store, None)
             options = plan.options
             retained = options.retained or plan.rule.retained
             simple = plan.rule.echo and not (plan.durable or options.ttl_s or retained or plan.rule.timestamp)
@@ -328,20 +331,20 @@ class HistoryManager:
                 "(history.waiting_bytes_max)"
             )
         append.context = publishing
-        self.gather(plan, (append,), size)
+        self.gather(plan, append, size)
         if publisher is None:
             publishing.deferred = Deferred()
             return publishing.deferred
         self._sequencer.begin(publisher, HISTORY)
         return 0
 
-    def gather(self, plan: HistoryPolicy, appends: Sequence[HistoryAppend], size: int) -> None:
-        """Add ``appends``, whose frames total ``size`` bytes, to the batch for this reactor iteration."""
+    def gather(self, plan: HistoryPolicy, append: HistoryAppend, size: int) -> None:
+        """Add ``append``, whose frames total ``size`` bytes, to the batch for this reactor iteration."""
         assert plan.store is not None
         self.waiting_bytes += size
         if not self._batches:
             self._hub.flusher.at_turn_end(self.submit)
-        self._batches.setdefault(plan.store, []).extend(appends)
+        self._batches.setdefault(plan.store, []).append(append)
 
     def submit(self) -> None:
         """Submit the collected batches to their stores. This is also called at shutdown."""
@@ -352,21 +355,18 @@ class HistoryManager:
 
     def _stored(self, batch: Sequence[HistoryAppend]) -> None:
         self.batches -= 1
-        for place, append in enumerate(batch):
-            context, count = append.context, 1
-            if context is None:
-                continue  # handled with the first append of its PublishBatch
+        for append in batch:
+            context = append.context
             self.waiting_bytes -= context.size
             try:
                 if type(context) is PendingPublish:
                     self.finish(append, context)
                 else:
-                    count = len(context.seqs)
-                    context.finish(self, batch[place : place + count])
+                    context.finish(self, append)
             except Exception:  # noqa: BLE001 - a bug in one delivery must not block the publications after it
                 log.failure("delivering a publication to {name} has failed", name=append.channel)
             if context.publisher is not None:
-                self._sequencer.end(context.publisher, count)
+                self._sequencer.end(context.publisher, 1 + len(append.more))
 
     def finish(self, append: HistoryAppend, publishing: PendingPublish) -> None:
         """Deliver and acknowledge a publication that the store has written, or report its error."""

@@ -1,15 +1,13 @@
 """Batches consecutive durable publications from one session to one channel, as collected by the C fast path.
 
-The batch is checked, ordered and counted once. If the channel has no subscribers or observers, the replies are sent
-without building events. The reference implementation is ``HistoryManager.publish``, which gives the same guarantees and
-stores the same data.
+The batch is checked, ordered and counted once, and is stored as one record (see ``IRunHistory``). Unless its events
+have to be delivered from here, the replies are sent without building them. The reference implementation is
+``HistoryManager.publish``, which gives the same guarantees and stores the same data.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from relay.core.channels.event_filters import receivers
 from relay.core.channels.histories import HistoryManager, HistoryPolicy, PendingPublish
@@ -25,8 +23,6 @@ if TYPE_CHECKING:
     from relay.core.router import Router
     from relay.core.sessions.session import Session
 
-_error_of: Final = attrgetter("error")
-
 
 def is_plain(rule: ChannelRule) -> bool:
     """Return whether ``rule`` stores events durably and unmodified, so that they can be batched."""
@@ -39,8 +35,7 @@ def is_plain(rule: ChannelRule) -> bool:
 def publish(router: Router, session: Session, name: str, frames: list[bytes], seqs: list[int]) -> None:
     """Store a batch of encoded events. ``seqs`` holds the seq of each publication.
 
-    The channel's rule must satisfy ``is_plain``, the session must be allowed to publish, and the node must be
-    standalone.
+    The channel's rule must satisfy ``is_plain``, and the session must be allowed to publish.
     """
     hub, histories = session.hub, router.histories
     plan, backlog, size = histories.plan(name), router.behind.lines.get(session), sum(map(len, frames))
@@ -48,7 +43,7 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
     if counter is not None:
         counter.end_batch(len(frames))
     if (
-        plan is None or plan.store is None or plan.shared or hub.hooks.before_publish is not None
+        plan is None or plan.store is None or hub.hooks.before_publish is not None
         or (backlog is not None and (backlog.waiting or backlog.where != HISTORY))
         or histories.waiting_bytes + size > hub.config.history.waiting_bytes_max
     ):  # fmt: skip
@@ -59,17 +54,20 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
     if counter is not None:
         counter.add((realm, name), len(frames))
     expires_ms = plan.ttl_ms and now_ms + plan.ttl_ms
-    appends = [HistoryAppend(realm, name, frame, now_ms, retention, expires_ms) for frame in frames]
-    appends[0].context = PublishBatch(session, plan, seqs, size)
-    histories.gather(plan, appends, size)
-    router.behind.begin(session, HISTORY, len(appends))
+    if plan.runs is not None and plan.runs.takes_run(realm, name, len(frames), size):
+        context = PublishBatch(session, plan, seqs, size)
+        run = HistoryAppend(realm, name, frames[0], now_ms, retention, expires_ms, context=context, more=frames[1:])
+        histories.gather(plan, run, size)
+    else:
+        for frame, seq in zip(frames, seqs, strict=True):
+            context = PublishBatch(session, plan, [seq], len(frame))
+            single = HistoryAppend(realm, name, frame, now_ms, retention, expires_ms, context=context)
+            histories.gather(plan, single, len(frame))
+    router.behind.begin(session, HISTORY, len(frames))
 
 
 class PublishBatch:
-    """The context for a batch of history appends.
-
-    Only the first append of the batch refers to it. ``size`` is the total size of the batch's frames.
-    """
+    """The context of a ``HistoryAppend`` from the fast path. ``size`` is the total size of its frames."""
 
     __slots__ = ("plan", "publisher", "sender", "seqs", "size")
 
@@ -80,28 +78,32 @@ class PublishBatch:
         self.seqs = seqs
         self.size = size
 
-    def finish(self, histories: HistoryManager, appends: Sequence[HistoryAppend]) -> None:
-        """Deliver and acknowledge the batch after the store has written it."""
-        publisher = self.publisher
+    def finish(self, histories: HistoryManager, run: HistoryAppend) -> None:
+        """Deliver and acknowledge the publications after the store has written them."""
+        publisher, shared = self.publisher, self.plan.shared
         hub = publisher.hub
-        realm = hub.realms.get(appends[0].realm)
-        unobserved = (
-            (realm is None or not receivers(realm, appends[0].channel)) and not hub.grouped
-            and hub.on_stored is None and hub.on_delivered is None
-        )  # fmt: skip
-        if unobserved and not any(map(_error_of, appends)):
+        realm = hub.realms.get(run.realm)
+        subscribers = None if realm is None else receivers(realm, run.channel)
+        # A shared history delivers its events itself, on every node.
+        delivered = shared or not (
+            subscribers or hub.on_stored is not None or hub.on_delivered is not None or hub.remote_nodes is not None
+        )
+        if run.error is None and delivered and not hub.grouped:
+            reached, epoch = len(list(subscribers or ())), run.epoch
             replies = [
-                Message(REPLY, "", b"", 0, 0, seq, {REACHED: 0, OFFSET: append.offset, EPOCH: append.epoch})
-                for append, seq in zip(appends, self.seqs, strict=True)
+                Message(REPLY, "", b"", 0, 0, seq, {REACHED: reached, OFFSET: offset, EPOCH: epoch})
+                for offset, seq in enumerate(self.seqs, run.offset)
                 if seq
             ]
             if replies:
                 publisher.send_alike(replies)
             return
-        for append, seq in zip(appends, self.seqs, strict=True):
+        for append, seq in zip(run.split(), self.seqs, strict=True):
             message = _publication(append.frame, seq)
             event = Message(kinds.EVENT, message.name, message.body, message.codec, sender=self.sender)
-            histories.finish(append, PendingPublish(event, message, publisher, None, self.plan.rule.slow, False))
+            publishing = PendingPublish(event, message, publisher, None, self.plan.rule.slow, False)
+            publishing.shared = shared
+            histories.finish(append, publishing)
 
 
 def _publication(frame: bytes, seq: int) -> Message:

@@ -50,7 +50,7 @@ class CheckedTable(NamedTuple):
 
 _JOB: Final = "queue, number, at_ms, due_ms, expires_ms, priority, deliveries"
 TABLES: Final = (
-    CheckedTable("publications", ("id",), "channel, offset, at_ms, expires_ms"),
+    CheckedTable("publications", ("id",), "channel, offset, at_ms, expires_ms, more"),
     CheckedTable("retained", ("realm", "channel"), "channel, offset, at_ms, expires_ms"),
     CheckedTable("messages", ("id",), _JOB, "ordering_key"),
     CheckedTable("dead", ("id",), _JOB, "ordering_key"),

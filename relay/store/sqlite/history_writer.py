@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
-
-from crc32c import crc32c
 
 from relay.config.store import Store
 from relay.errors import Full, RelayError
@@ -15,16 +13,30 @@ from relay.store.age_clock import AgeClock
 from relay.store.idempotency import is_known
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import INSERT, BulkStatement
-from relay.store.sqlite.checksums import MODULUS, checksum
+from relay.store.sqlite.checksums import checksum
 from relay.store.sqlite.free_space import FreeSpace
 from relay.store.sqlite.idempotency import IdempotencyKeys
+from relay.store.sqlite.packing import FRAME_BYTES_MAX, ROW_BYTES_MAX, pack
 from relay.store.sqlite.retention import ROWS_MAX, PruneTarget, prune
 from relay.store.sqlite.row_cache import ChannelRow, RowCache
 
 _WRITE: Final = BulkStatement(
-    f"{INSERT} publications (realm, channel, offset, at_ms, expires_ms, frame, checksum) VALUES {{rows}}", 7
+    f"{INSERT} publications (realm, channel, offset, at_ms, expires_ms, frame, checksum, more) VALUES {{rows}}", 8
 )
 _RETAIN: Final = BulkStatement("REPLACE INTO retained VALUES {rows}", 7)
+
+
+class _PackedRow:
+    """A buffered row, to which a later run may add frames. ``last`` is the offset of its last frame."""
+
+    __slots__ = ("at_ms", "expires_ms", "frames", "last", "size")
+
+    def __init__(self, at_ms: int, expires_ms: int, last: int) -> None:
+        self.at_ms = at_ms
+        self.expires_ms = expires_ms
+        self.last = last
+        self.frames: list[bytes] = []
+        self.size = 0
 
 
 class ChannelWriter:
@@ -47,6 +59,9 @@ class ChannelWriter:
         self._age_clock = past
         self._rows: list[tuple[Any, ...]] = []
         self._retained: dict[int, tuple[Any, ...]] = {}
+        self._packed: dict[ChannelRow, _PackedRow] = {}
+        self.saved_rows = 0
+        """The number of publications that have needed no row of their own, since the trimmer last reset it."""
         self.over: dict[ChannelRow, None] = {}
         """Channels that exceed their retention limits and need trimming."""
 
@@ -69,32 +84,38 @@ class ChannelWriter:
         for each in batch:
             realm = realms.get(each.realm)
             channel = realm.channels.get(each.channel) if realm is not None else None
-            frame = each.frame
-            size = len(frame) + OVERHEAD_BYTES
+            frames = (each.frame, *each.more)
+            frame_bytes = sum(map(len, frames))
+            size = frame_bytes + OVERHEAD_BYTES * len(frames)
+            # Most publications are far from any limit, and skip the detailed checks below.
+            tight = room.bytes < size or (budget.realm_bytes_max and budget.refuses(each.realm, size))
+            if tight and each.more:
+                self._append_singly(each)
+                continue
             if channel is None:
                 channel = self._find(each, size)
                 if channel is None:
                     continue
             if each.key and self._repeated(channel, each):
                 continue
-            # Fast path, here and below: most publications fit and are not retained.
-            if room.bytes < size or budget.realm_bytes_max or each.retained:
-                if not self._fits(channel, each, size):
-                    continue
+            if (tight or each.retained) and not self._fits(channel, each, size):
+                continue
             if not channel.changed:
                 self._names.touch_channel(channel)
-            offset = each.offset = channel.last = channel.last + 1
-            each.epoch = channel.epoch
-            channel.kept += 1
-            channel.bytes += len(frame)
+            each.offset, each.epoch = channel.last + 1, channel.epoch
+            channel.last += len(frames)
+            channel.kept += len(frames)
+            channel.bytes += frame_bytes
             channel.used_ms = each.at_ms
             room.bytes -= size
             budget.add(each.realm, size)
-            number = channel.number
-            realm_number = channel.realm.number
-            at_ms, expires_ms = each.at_ms, each.expires_ms
-            summed = (crc32c(frame) + number + offset + at_ms + expires_ms) % MODULUS  # ``checksum``, inlined
-            rows.append((realm_number, number, offset, at_ms, expires_ms, frame, summed))
+            if each.more and frame_bytes <= FRAME_BYTES_MAX * len(frames):
+                self._pack(channel, each, frames, frame_bytes)
+            else:
+                number, at_ms, expires_ms = channel.number, each.at_ms, each.expires_ms
+                for offset, frame in enumerate(frames, each.offset):
+                    summed = checksum(frame, number + offset + at_ms + expires_ms)
+                    rows.append((channel.realm.number, number, offset, at_ms, expires_ms, frame, summed, 0))
             retention = each.retention
             if retention is not channel.retention:
                 channel.retention = retention
@@ -103,9 +124,38 @@ class ChannelWriter:
             ):
                 self.over[channel] = None
             if each.key:
-                self._keys.add(realm_number, number, each.key, offset, each.key_until_ms, each.digest)
+                owner = channel.realm.number, channel.number
+                self._keys.add(*owner, each.key, each.offset, each.key_until_ms, each.digest)
             if each.retained:
                 self._retain(channel, each)
+
+    def _pack(self, channel: ChannelRow, run: HistoryAppend, frames: Sequence[bytes], size: int) -> None:
+        """Buffer a run in the channel's latest row if it continues that row, and otherwise in a new one."""
+        row = self._packed.get(channel)
+        start = run.at_ms, run.expires_ms, run.offset - 1
+        if row is None or (row.at_ms, row.expires_ms, row.last) != start or row.size + size > ROW_BYTES_MAX:
+            if row is not None:
+                self._close_row(channel, row)
+            row = self._packed[channel] = _PackedRow(*start)
+        row.frames += frames
+        row.last += len(frames)
+        row.size += size
+
+    def _close_row(self, channel: ChannelRow, row: _PackedRow) -> None:
+        packed, more = pack(row.frames), len(row.frames) - 1
+        numbers = channel.number, row.last, row.at_ms, row.expires_ms
+        self._rows.append((channel.realm.number, *numbers, packed, checksum(packed, sum(numbers) + more), more))
+        self.saved_rows += more
+
+    def _append_singly(self, run: HistoryAppend) -> None:
+        """Append the frames of a run that may not fit as a whole, up to the first one that is rejected."""
+        for index, each in enumerate(run.split()):
+            self.append((each,))
+            if each.error is not None:
+                run.error, run.partly_stored = each.error, index
+                return
+            if not index:
+                run.offset, run.epoch = each.offset, each.epoch
 
     def take_over(
         self, realm: str, name: str, epoch: str, last: int, publications: Iterable[HistoryAppend],
@@ -143,6 +193,8 @@ class ChannelWriter:
 
     def flush(self) -> None:
         """Write the buffered rows."""
+        while self._packed:
+            self._close_row(*self._packed.popitem())
         if self._rows:
             _WRITE.run(self._connection, self._rows)
             self._rows.clear()
@@ -153,6 +205,7 @@ class ChannelWriter:
     def rolled_back(self) -> None:
         """Discard the buffered rows after a rollback."""
         self._rows.clear()
+        self._packed.clear()
         self._retained.clear()
         self.over.clear()
 

@@ -82,6 +82,12 @@ class AppendOp(_StoreOp[HistoryAppend]):
 
     __slots__ = ()
 
+    def __init__(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
+        super().__init__(batch, done)
+        more = [frame for each in batch for frame in each.more]
+        self.messages += len(more)
+        self.size += OVERHEAD_BYTES * len(more) + sum(map(len, more))
+
     def keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
         return writer.channels.keys_of(self.batch)
 
@@ -90,11 +96,11 @@ class AppendOp(_StoreOp[HistoryAppend]):
 
     def reset(self) -> None:
         for each in self.batch:
-            each.offset, each.epoch, each.repeated, each.error = 0, "", False, None
+            each.offset, each.epoch, each.repeated, each.partly_stored, each.error = 0, "", False, 0, None
 
     def fail(self, error: RelayError) -> None:
         for each in self.batch:
-            each.offset, each.epoch, each.repeated, each.error = 0, "", False, error
+            each.offset, each.epoch, each.repeated, each.partly_stored, each.error = 0, "", False, 0, error
 
 
 class PutOp(_StoreOp[QueuePut]):

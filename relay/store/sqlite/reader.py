@@ -8,7 +8,7 @@ releasing and reacquiring the GIL for every frame (see ``relay.store.sqlite.bulk
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -19,6 +19,7 @@ from relay.store.purge_counters import slot
 from relay.store.quota import READ_BYTES_MAX
 from relay.store.sqlite.checksums import ChecksumMismatch, is_intact
 from relay.store.sqlite.errors import is_busy
+from relay.store.sqlite.packing import BYTES, unpack
 from relay.store.sqlite.schema import FORGOTTEN
 
 _CHANNEL: Final = (
@@ -26,18 +27,22 @@ _CHANNEL: Final = (
     " JOIN channels c ON c.realm = n.realm AND c.channel = n.channel WHERE r.name = ? AND n.name = ?"
 )
 _LIVE: Final = "realm = ?1 AND channel = ?2 AND (expires_ms = 0 OR expires_ms > ?3)"
-_FIRST: Final = f"SELECT offset FROM publications WHERE {_LIVE} ORDER BY offset LIMIT 1"
+_FIRST: Final = f"SELECT offset - more FROM publications WHERE {_LIVE} ORDER BY offset LIMIT 1"
 _RETAINED: Final = f"SELECT offset, at_ms, expires_ms, frame, checksum FROM retained WHERE {_LIVE}"
 _NEAREST: Final = (
     "SELECT offset, at_ms FROM publications WHERE realm = ? AND channel = ? AND offset >= ? ORDER BY offset LIMIT 1"
 )
+# The rows at either end of the range may also hold publications outside it. Such a row does not count towards the
+# limits, so the result may have too many publications but never too few.
 _PAGE: Final = (
-    "SELECT group_concat(offset || ',' || at_ms || ',' || expires_ms || ',' || length(frame) || ',' || checksum),"
-    " CAST(group_concat(frame, '') AS BLOB) FROM (SELECT p.offset, at_ms, expires_ms, frame, checksum FROM (SELECT *,"
-    " sum(size) OVER (ORDER BY offset {order} ROWS UNBOUNDED PRECEDING) - size AS before"
-    f" FROM (SELECT id, offset, length(frame) AS size FROM publications WHERE {_LIVE}"
-    " AND offset > ?4 AND offset < ?5 ORDER BY offset {order} LIMIT ?6)) w CROSS JOIN publications p USING (id)"
-    " WHERE before < ?7 ORDER BY w.offset {order})"
+    "SELECT group_concat(offset || ',' || at_ms || ',' || expires_ms || ',' || length(frame) || ',' || checksum"
+    " || ',' || more), CAST(group_concat(frame, '') AS BLOB) FROM (SELECT p.* FROM (SELECT id, offset,"
+    " sum(size * whole) OVER earlier - size * whole AS bytes, sum(count * whole) OVER earlier - count * whole AS count"
+    f" FROM (SELECT id, offset, {BYTES} AS size, more + 1 AS count, offset - more > ?4 AND offset < ?5 AS whole"
+    f" FROM publications WHERE {_LIVE} AND offset > ?4 AND offset - more < ?5 AND offset <= ifnull("
+    "(SELECT min(offset) FROM publications WHERE realm = ?1 AND channel = ?2 AND offset >= ?5), ?5)"
+    " ORDER BY offset {order} LIMIT ?6) WINDOW earlier AS (ORDER BY offset {order} ROWS UNBOUNDED PRECEDING)) w"
+    " CROSS JOIN publications p USING (id) WHERE w.bytes < ?7 AND w.count < ?6 ORDER BY w.offset {order})"
 )
 _PAGE_FORWARDS: Final = _PAGE.format(order="ASC")
 _PAGE_BACKWARDS: Final = _PAGE.format(order="DESC")
@@ -113,7 +118,8 @@ class SqliteReader:
                 before = min(wanted.before or _OFFSET_MAX, _OFFSET_MAX)
                 bytes_max = wanted.bytes_max or READ_BYTES_MAX
                 text, frames = execute(sql, (*live, after, before, wanted.limit, bytes_max)).fetchone()
-                publications = _publications(channel, text, frames)
+                rows = _rows(channel, text, frames, wanted.backwards)
+                publications = _page(rows, after, before, wanted.limit, bytes_max)
             forgotten = 0 if wanted.after else self._forgotten(wanted)
             return HistoryResult(epoch, first, last, publications, retained, None, forgotten)
         finally:
@@ -234,24 +240,40 @@ def _retained(channel: int, offset: int, at_ms: int, expires_ms: int, frame: byt
     return Publication(offset, at_ms, expires_ms, frame)
 
 
-def _publications(channel: int, text: str | None, frames: bytes | None) -> tuple[Publication, ...]:
+def _rows(channel: int, text: str | None, frames: bytes | None, backwards: bool) -> Iterator[Publication]:
+    """Verify and yield the publications in the result of ``_PAGE``."""
     if not text or frames is None:
-        return ()
-    found = []
-    place = 0
+        return
     try:
-        numbers = map(int, text.split(","))
-        for offset, at_ms, expires_ms, size, stored in zip(numbers, numbers, numbers, numbers, numbers, strict=True):
-            frame = frames[place : place + size]
-            if not is_intact(stored, frame, channel + offset + at_ms + expires_ms):
-                raise ChecksumMismatch(f"publication {offset} of channel {channel}")
-            found.append(Publication(offset, at_ms, expires_ms, frame))
-            place += size
+        numbers = [int(each) for each in text.split(",")]
+        rows = list(zip(*(iter(numbers),) * 6, strict=True))
     except ValueError:  # a column has changed its type
         raise ChecksumMismatch(f"a publication of channel {channel}") from None
+    place = 0
+    for offset, at_ms, expires_ms, size, stored, more in rows:
+        packed = frames[place : place + size]
+        place += size
+        if not is_intact(stored, packed, channel + offset + at_ms + expires_ms + more):
+            raise ChecksumMismatch(f"publication {offset} of channel {channel}")
+        if not more:
+            yield Publication(offset, at_ms, expires_ms, packed)
+            continue
+        numbered = enumerate(unpack(packed, more), offset - more)
+        found = [Publication(number, at_ms, expires_ms, frame) for number, frame in numbered]
+        yield from reversed(found) if backwards else found
     if place != len(frames):
         raise ChecksumMismatch(f"a publication of channel {channel}")
-    return tuple(found)
+
+
+def _page(found: Iterable[Publication], after: int, before: int, limit: int, bytes_max: int) -> tuple[Publication, ...]:
+    """Select the publications between two offsets. The one that reaches a limit is the last."""
+    page: list[Publication] = []
+    size = 0
+    for each in found:
+        if after < each.offset < before and len(page) < limit and size < bytes_max:
+            page.append(each)
+            size += len(each.frame)
+    return tuple(page)
 
 
 def _items(queue: int, text: str, frames: bytes | None) -> list[QueueItem]:

@@ -26,7 +26,9 @@ from relay.store.age_clock import AgeClock
 from relay.store.memory.queues import EXPIRED_GRACE_MS
 from relay.store.quota import FORGET_SHARE, OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import BulkStatement
+from relay.store.sqlite.checksums import MODULUS, checksum
 from relay.store.sqlite.idempotency import IdempotencyKeys
+from relay.store.sqlite.packing import BYTES, COUNT, SIZE_BYTES, pack, unpack
 from relay.store.sqlite.row_cache import ChannelRow, RowCache
 from relay.store.sqlite.schema import MESSAGES, PUBLICATIONS
 
@@ -76,16 +78,18 @@ _EMPTY: Final = (
 # The result is a single string, so the query takes one step (see relay.store.sqlite.bulk_statements). SQLite knows the
 # length of a frame without reading it.
 _OLDEST: Final = (
-    "SELECT group_concat(offset || ',' || at_ms || ',' || size) FROM (SELECT offset, at_ms, length(frame) AS size"
-    " FROM publications WHERE realm = ? AND channel = ? ORDER BY offset LIMIT ?)"
+    "SELECT group_concat(offset || ',' || at_ms || ',' || count || ',' || size) FROM (SELECT offset, at_ms,"
+    f" {COUNT} AS count, {BYTES} AS size FROM publications WHERE realm = ? AND channel = ? ORDER BY offset LIMIT ?)"
 )
+_ONE_ROW: Final = "WHERE realm = ? AND channel = ? AND offset = ?"
 _REMOVE: Final = "DELETE FROM publications WHERE realm = ? AND channel = ? AND offset <= ?"
 # A LIMIT cannot differ from row to row, so these take a range of offsets.
 _MEASURE: Final = BulkStatement(
     "WITH w (realm, channel, count) AS (VALUES {rows}) SELECT group_concat(channel || ',' || ("
-    "SELECT count(*) || ',' || ifnull(sum(length(frame)), 0) || ',' || ifnull(max(offset), 0) FROM publications p"
-    " WHERE p.realm = w.realm AND p.channel = w.channel AND offset < w.count"
-    " + (SELECT min(offset) FROM publications q WHERE q.realm = w.realm AND q.channel = w.channel))) FROM w",
+    f"SELECT count(*) || ',' || ifnull(sum({COUNT}) || ',' || sum({BYTES}) || ',' || max(offset), '0,0,0')"
+    " FROM publications p WHERE p.realm = w.realm AND p.channel = w.channel AND offset < w.count"
+    " + (SELECT offset - more FROM publications q WHERE q.realm = w.realm AND q.channel = w.channel"
+    " ORDER BY offset LIMIT 1))) FROM w",
     3,
 )
 _CUT: Final = BulkStatement(
@@ -153,8 +157,18 @@ class Trimmer:
         self._work.clear()
         self._exact.clear()
 
+    def keep_pace(self) -> None:
+        """Begin a transaction with an additional step if the previous one stored packed rows.
+
+        Such a transaction can add far more publications than ``step`` removes. Deleting first also lets the new rows
+        reuse the freed pages, which are then written only once.
+        """
+        saved, self._channels.saved_rows = self._channels.saved_rows, 0
+        if saved and self._channels.over:
+            self.removed += self._over(self._channels.over, self._options.trim_rows + saved, exact=False)
+
     def step(self, now_ms: int) -> None:
-        """Remove at most ``store.trim_rows`` rows."""
+        """Remove about ``store.trim_rows`` messages."""
         left = self._options.trim_rows
         if self._exact:
             left -= self._over(self._exact, left, exact=True)
@@ -197,9 +211,11 @@ class Trimmer:
                 left -= self._prune(channel, left)
             if left <= 0:
                 break
-        for channel, count in cut(self._connection, self._names, shares).items():
-            if missing := shares[channel] - count:
-                left += missing - self._prune(channel, missing)
+        for channel, (rows, count) in cut(self._connection, self._names, shares).items():
+            missing = shares[channel] - count
+            left += missing
+            if missing and (exact or rows == count):  # otherwise a later step can delete the next packed row whole
+                left -= self._prune(channel, missing)
         for channel in trimmed:
             if _is_over(channel, channel.retention):
                 over[channel] = None
@@ -240,15 +256,12 @@ class Trimmer:
     # --- expiry ---------------------------------------------------------------------------------------------------
 
     def _expired_publications(self, now_ms: int, rows_max: int) -> int:
-        found = self._take_expired(PUBLICATIONS, "id", "channel", "0", now_ms, rows_max)
-        for realm, number, _, size in found:
+        found = self._take_expired(PUBLICATIONS, "id", "channel", "more", now_ms, rows_max)
+        for realm, number, more, packed_size in found:
+            size = packed_size - SIZE_BYTES * more
             channel = self._names.channel_by_number(self._names.realm_by_number(realm), number)
             if channel is not None:
-                if not channel.changed:
-                    self._names.touch_channel(channel)
-                channel.kept -= 1
-                channel.bytes -= size
-                self._names.budget.add(channel.realm.name, -size - OVERHEAD_BYTES)
+                _count_out(self._names, channel, 1 + more, size)
         return len(found)
 
     def _expired_retained(self, now_ms: int, rows_max: int) -> int:
@@ -275,13 +288,13 @@ class Trimmer:
         return len(found)
 
     def _take_expired(
-        self, table: str, key: str, owner: str, generation: str, until_ms: int, rows_max: int
+        self, table: str, key: str, owner: str, extra: str, until_ms: int, rows_max: int
     ) -> list[tuple[int, int, int, int]]:
-        """Delete expired rows, and return the realm, owner, generation and frame length of each."""
+        """Delete expired rows, and return the realm, owner, column ``extra`` and frame length of each."""
         expired = _EXPIRED.format(table=table)
         text = self._connection.execute(
-            f"SELECT group_concat(realm || ',' || owner || ',' || generation || ',' || size) FROM (SELECT realm,"
-            f" {owner} AS owner, {generation} AS generation, length(frame) AS size FROM {table} {expired})",
+            f"SELECT group_concat(realm || ',' || owner || ',' || extra || ',' || size) FROM (SELECT realm,"
+            f" {owner} AS owner, {extra} AS extra, length(frame) AS size FROM {table} {expired})",
             (until_ms, rows_max),
         ).fetchone()[0]
         if not text:
@@ -346,7 +359,7 @@ def prune(
 ) -> int:
     """Delete up to ``rows_max`` publications that exceed a channel's retention, and return how many were deleted.
 
-    Earlier appends to the channel must have been written.
+    The last row may take the count above ``rows_max``. Earlier appends to the channel must have been written.
     """
     retention = coming.retention
     surplus = channel.kept + coming.more - retention.messages_max if retention.messages_max else 0
@@ -360,12 +373,18 @@ def prune(
         return 0
     numbers = [int(each) for each in text.split(",")]
     removed = removed_bytes = last = 0
-    for place in range(0, len(numbers), 3):
-        offset, at_ms, size = numbers[place : place + 3]
-        if removed >= surplus and removed_bytes >= surplus_bytes and at_ms >= oldest_ms:
+    for place in range(0, len(numbers), 4):
+        offset, at_ms, count, size = numbers[place : place + 4]
+        needed, needed_bytes = surplus - removed, surplus_bytes - removed_bytes
+        if removed >= rows_max or (needed <= 0 and needed_bytes <= 0 and at_ms >= oldest_ms):
             break
-        removed += 1
+        whole = count
+        if count > max(1, needed) and size > needed_bytes and at_ms >= oldest_ms:
+            count, size = _shorten(connection, (*key, offset), needed, needed_bytes)
+        removed += count
         removed_bytes += size
+        if count < whole:
+            break
         last = offset
     if removed:
         connection.execute(_REMOVE, (*key, last))
@@ -373,21 +392,45 @@ def prune(
     return removed
 
 
-def cut(connection: sqlite3.Connection, names: RowCache, counts: dict[ChannelRow, int]) -> dict[ChannelRow, int]:
+def _shorten(connection: sqlite3.Connection, key: tuple[int, int, int], count: int, size: int) -> tuple[int, int]:
+    """Remove the oldest publications of a packed row, until they number ``count`` and total ``size`` bytes.
+
+    Returns their actual number and size. If they are the whole row, the caller must delete it.
+    """
+    select = f"SELECT frame, more, checksum FROM publications {_ONE_ROW}"
+    packed, more, stored = connection.execute(select, key).fetchone()
+    frames = unpack(packed, more)
+    removed = removed_bytes = 0
+    while removed < len(frames) and (removed < count or removed_bytes < size):
+        removed_bytes += len(frames[removed])
+        removed += 1
+    if removed < len(frames):
+        rest = pack(frames[removed:])
+        # The checksum is adjusted rather than recomputed, so that a damaged row still fails it.
+        summed = (stored - checksum(packed, more) + checksum(rest, more - removed)) % MODULUS
+        update = f"UPDATE publications SET frame = ?, more = ?, checksum = ? {_ONE_ROW}"
+        connection.execute(update, (rest, more - removed, summed, *key))
+    return removed, removed_bytes
+
+
+def cut(
+    connection: sqlite3.Connection, names: RowCache, counts: dict[ChannelRow, int]
+) -> dict[ChannelRow, tuple[int, int]]:
     """Delete the oldest ``counts[channel]`` publications of each channel, using two statements in total.
 
     Earlier appends to the channels must have been written.
 
     Returns:
-        The number deleted per channel. It is lower than requested if some in the range had already expired.
+        The rows and the publications deleted per channel. There are fewer than requested if some in the range had
+        already expired, or if the range ends within a packed row.
     """
     channels = {each.number: each for each in counts}
     wanted = [(each.realm.number, each.number, count) for each, count in counts.items()]
     numbers = map(int, _MEASURE.texts(connection, wanted))
     removed, ends = {}, []
-    for number, count, size, last in zip(numbers, numbers, numbers, numbers, strict=True):
+    for number, rows, count, size, last in zip(*(numbers,) * 5, strict=True):
         channel = channels[number]
-        removed[channel] = count
+        removed[channel] = rows, count
         ends.append((channel.realm.number, number, last))
         _count_out(names, channel, count, size)
     _CUT.run(connection, ends)

@@ -6,7 +6,7 @@
     realms            id; name                              a small number for each realm
     channel_names     realm, name                           a number for each channel, never reused
     channels          realm, channel                        epoch, highest offset, totals, retention
-    publications      realm, channel, offset; id            frames
+    publications      realm, channel, offset; id            frames, several to a row (see ``packing``)
     retained          realm, channel                        last values of channels with history
     last_values       realm, channel name                   last values of channels without history
     sessions          id                                    persistent sessions
@@ -157,11 +157,12 @@ _CHECKSUMS: Final = "".join(
     f"ALTER TABLE {each.name} ADD COLUMN checksum INTEGER NOT NULL DEFAULT {checksums.MISSING};"
     for each in checksums.TABLES
 )
+_PACKING: Final = "ALTER TABLE publications ADD COLUMN more INTEGER NOT NULL DEFAULT 0;"
 _BACKFILL: Final = "".join(
     f"REPLACE INTO counters SELECT '{checksums.BACKFILL}{each.name}', 0 FROM {each.name} LIMIT 1;"
     for each in checksums.TABLES
 )
-SCHEMA: Final = _CHANNELS + _FRAMES + _OTHERS + _LAST_VALUES + _SESSIONS + _CHECKSUMS + _BEGIN_FORGOTTEN
+SCHEMA: Final = _CHANNELS + _FRAMES + _OTHERS + _LAST_VALUES + _SESSIONS + _CHECKSUMS + _PACKING + _BEGIN_FORGOTTEN
 
 MIGRATIONS: Final = {
     # Version 1 clustered frames by channel and queue, had no per-channel totals or last values, and derived the highest
@@ -201,12 +202,16 @@ MIGRATIONS: Final = {
     2: "ALTER TABLE keys ADD COLUMN digest INTEGER NOT NULL DEFAULT 0;",
     # Version 3 had no sessions, and stored last values only for channels with history.
     3: _LAST_VALUES + _SESSIONS,
-    # Version 4 had no checksums. Adding a column rewrites no rows, so this takes the same time for any file.
-    4: _CHECKSUMS + _BACKFILL,
+    # Version 4 had no checksums and no packed rows. Adding a column rewrites no rows, so this is quick for any file.
+    4: _CHECKSUMS + _PACKING + _BACKFILL,
 }
 """Maps version N to the SQL that migrates it to version N + 1."""
 
 TO_VERSION_4: Final = (
-    "".join(f"ALTER TABLE {each.name} DROP COLUMN checksum;" for each in checksums.TABLES) + "PRAGMA user_version = 4;"
+    "".join(f"ALTER TABLE {each.name} DROP COLUMN checksum;" for each in checksums.TABLES)
+    + "ALTER TABLE publications DROP COLUMN more; PRAGMA user_version = 4;"
 )
-"""Reverses the last migration, for a copy that goes to a cluster node that has not been upgraded yet."""
+"""Reverses the last migration, for a copy that goes to a cluster node that has not been upgraded yet.
+
+The file must have no packed rows.
+"""

@@ -24,7 +24,7 @@ from zope.interface import implementer
 
 from relay.config.store import Store
 from relay.errors import Full, InternalError, RelayError, Unavailable
-from relay.interfaces import IHistory, IPresence, IQueueStore
+from relay.interfaces import IPresence, IQueueStore, IRunHistory
 from relay.interfaces.records import (
     HistoryAppend,
     HistoryQuery,
@@ -367,7 +367,7 @@ class SqliteStore:
         self._wal_warned = much
 
 
-@implementer(IHistory, IHistoryCatalog)
+@implementer(IRunHistory, IHistoryCatalog)
 class SqliteHistory:
     """The SQLite implementation of ``IHistory``."""
 
@@ -376,6 +376,9 @@ class SqliteHistory:
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         self._store.submit(AppendOp(batch, done))
+
+    def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
+        return True
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         self._store.ask(

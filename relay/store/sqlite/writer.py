@@ -171,6 +171,7 @@ class SqliteWriter:
         try:
             connection.execute("BEGIN IMMEDIATE")
             self.room.begin(refusing)
+            self.trimmer.keep_pace()
             self._look_up_keys(ops)
             self._write(ops)
             self.channels.flush()

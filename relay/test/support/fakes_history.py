@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from zope.interface import implementer
 
 from relay.errors import RelayError
-from relay.interfaces import IHistory
+from relay.interfaces import IRunHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication
 from relay.store.idempotency import is_known
 
@@ -23,13 +23,14 @@ class Log:
         self.keys: dict[str, tuple[int, int, int]] = {}
 
 
-@implementer(IHistory)
+@implementer(IRunHistory)
 class FakeHistory:
     """An in-memory ``IHistory`` whose timing and failures the test controls.
 
     Attributes:
         slow: Appends and reads wait for ``complete``, as they would for a disk.
         early: With ``slow``, appends are written immediately and only their callbacks wait.
+        runs: Whether it accepts runs.
         failing: The error with which appends fail, if any.
         batches: The size of each appended batch.
         appended: Every append that was requested.
@@ -43,6 +44,7 @@ class FakeHistory:
         self.logs: dict[tuple[str, str], Log] = {}
         self.waiting: list[Callable[[], None]] = []
         self.early = False
+        self.runs = True
         self.batches: list[int] = []
         self.appended: list[HistoryAppend] = []
         self.pages: list[HistoryQuery] = []
@@ -70,13 +72,15 @@ class FakeHistory:
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Append the batch in order."""
-        self.batches.append(len(batch))
-
-        self.appended.extend(batch)
+        singles = [run.split() for run in batch]
+        self.batches.append(sum(map(len, singles)))
+        self.appended.extend(each for run in singles for each in run)
 
         def write() -> None:
-            for each in batch:
-                self._append(each)
+            for run, parts in zip(batch, singles, strict=True):
+                for each in parts:
+                    self._append(each)
+                run.offset, run.epoch, run.error = parts[0].offset, parts[0].epoch, parts[0].error
 
         def work() -> None:
             if not early:
@@ -87,6 +91,10 @@ class FakeHistory:
         if early:
             write()
         self._begin(work)
+
+    def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
+        """Return ``runs``."""
+        return self.runs
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read the publications that are stored at the time the read completes."""

@@ -87,7 +87,8 @@ def read_copy(path: str, index: int, *, for_old_nodes: bool) -> Generator[bytes,
             verify(connection)
             connection.execute("PRAGMA synchronous = OFF")
             connection.execute("PRAGMA journal_mode = OFF")
-            if for_old_nodes:
+            # A packed row shows that all nodes have been upgraded, even if this one has not learnt that yet.
+            if for_old_nodes and not connection.execute("SELECT 1 FROM publications WHERE more LIMIT 1").fetchone():
                 connection.executescript(TO_VERSION_4)
             connection.execute("UPDATE log_place SET applied = max(applied, ?)", (index,))
             index = applied_in(connection)

@@ -160,12 +160,14 @@ class EntryOp(Op):
             self.command = decode(data)
         except (msgspec.DecodeError, RecursionError) as error:
             self.error = BadBody(f"cannot decode the command: {error}")
-        keyed = False
+        keyed, more = False, 0
         if self.command is not None:
             self.batch = batch_of(self.command.operation)
             if type(self.command.operation) in KEYED:
                 keyed = any(each.key for each in self.batch)
-        super().__init__(len(data), len(self.batch) or 1, keyed=keyed)
+            if type(self.command.operation) is Appends:
+                more = sum([len(each.more) for each in self.batch])
+        super().__init__(len(data), len(self.batch) + more or 1, keyed=keyed)
 
     @property
     def is_audit(self) -> bool:

@@ -18,6 +18,7 @@ from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.checkpoint import log_bytes
 from relay.store.sqlite.checksums import mismatches
 from relay.store.sqlite.connection import connect
+from relay.store.sqlite.packing import BYTES, COUNT, read_as_packed
 from relay.store.sqlite.rollback_markers import missing_log
 from relay.store.sqlite.schema import APPLICATION_ID, VERSION
 
@@ -45,8 +46,8 @@ _HELD_DEAD: Final = _HELD_QUEUE.format(table="dead", overhead=OVERHEAD_BYTES)
 REFERENCE_COUNTS: Final = "frame {} has a wrong reference count"
 MISTAKES: Final = {
     "channel {} has a wrong publication count or size": (
-        "SELECT c.channel FROM channels c LEFT JOIN (SELECT realm, channel, count(*) AS n, sum(length(frame)) AS size,"
-        " max(offset) AS highest FROM publications GROUP BY realm, channel) p USING (realm, channel)"
+        f"SELECT c.channel FROM channels c LEFT JOIN (SELECT realm, channel, sum({COUNT}) AS n, sum({BYTES}) AS size"
+        " FROM publications GROUP BY realm, channel) p USING (realm, channel)"
         " WHERE c.kept <> ifnull(p.n, 0) OR c.bytes <> ifnull(p.size, 0)"
     ),
     "channel {} has an offset above its highest": (
@@ -165,6 +166,7 @@ def look(connection: sqlite3.Connection) -> CheckReport:
     execute = connection.execute
     version = execute("PRAGMA user_version").fetchone()[0]
     problems = [row[0] for row in execute(f"PRAGMA integrity_check({SHOWN_MAX})") if row[0] != "ok"]
+    read_as_packed(connection)
     if not problems and version >= COUNTERS_VERSION:
         problems = mistakes(connection)
         if version >= CHECKSUMS_VERSION:
@@ -179,7 +181,7 @@ def look(connection: sqlite3.Connection) -> CheckReport:
         version=version,
         realms=count("realms"),
         channels=count("channel_names"),
-        publications=count("publications"),
+        publications=execute(f"SELECT ifnull(sum({COUNT}), 0) FROM publications").fetchone()[0],
         queues=count("queue_names"),
         messages=count("messages"),
         dead=count("dead"),

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from relay.store.quota import READ_BYTES_MAX
+from relay.store.sqlite.packing import read_as_packed, unpack
 
 ROWS_MAX: Final = 1000
 """Maximum names or messages per page. A page also ends after about ``READ_BYTES_MAX`` bytes of frames."""
@@ -27,7 +28,7 @@ _QUEUES: Final = (
     " WHERE n.realm = ?1 AND n.name > ?2 AND (?3 IS NULL OR n.name = ?3) ORDER BY n.name LIMIT ?4"
 )
 _PUBLICATIONS: Final = (
-    "SELECT offset, at_ms, expires_ms, frame FROM publications WHERE realm = ? AND channel = ? AND offset > ?"
+    "SELECT offset, more, at_ms, expires_ms, frame FROM publications WHERE realm = ? AND channel = ? AND offset > ?"
     " ORDER BY offset LIMIT ?"
 )
 _MESSAGES: Final = (
@@ -43,9 +44,11 @@ _MESSAGE: Final = (
 
 def publications(connection: sqlite3.Connection, realm: str | None, channel: str | None) -> Iterator[Row]:
     """Yield publications in order of realm, channel and offset, optionally filtered by realm or channel."""
+    read_as_packed(connection)
     for realm_name, realm_number, name, number, epoch in _names(connection, _CHANNELS, realm, channel):
-        for offset, *rest in _pages(connection, _PUBLICATIONS, (realm_number, number)):
-            yield dict(zip(_PUBLICATION, (realm_name, name, offset, epoch, *rest), strict=True))
+        for last, more, *times, packed in _pages(connection, _PUBLICATIONS, (realm_number, number)):
+            for offset, frame in enumerate(unpack(packed, more), last - more):
+                yield dict(zip(_PUBLICATION, (realm_name, name, offset, epoch, *times, frame), strict=True))
 
 
 def messages(connection: sqlite3.Connection, realm: str | None, queue: str | None, *, dead: bool) -> Iterator[Row]:

@@ -21,6 +21,7 @@ from relay.interfaces.backup_records import (
 )
 from relay.store.sqlite.checksums import TABLES, ChecksumMismatch, is_intact
 from relay.store.sqlite.connection import connect
+from relay.store.sqlite.packing import unpack
 
 CACHE_BYTES: Final = 1_048_576
 PART_BYTES: Final = 8192
@@ -101,12 +102,17 @@ class StoreRecords:
         execute = self._connection.execute
         for realm, name, realm_id, channel, epoch, last, used_ms, *retention in execute(_CHANNELS):
             head = realm, name, epoch, (retention[0], retention[1], retention[2]), used_ms
-            rows = starmap(PublicationRow, self._rows("publications", _PUBLICATION, _OF_CHANNEL, realm_id, channel))
-            for part in _parts(rows, lambda row: len(row.frame)):
+            for part in _parts(self._publications(realm_id, channel), lambda row: len(row.frame)):
                 yield HistoryRecord(*head, part)
             retained = next(self._rows("retained", _PUBLICATION, _OF_CHANNEL, realm_id, channel), None)
             yield HistoryRecord(*head, [], last, None if retained is None else PublicationRow(*retained))
             yield from self._keys(realm, name, (realm_id, channel), of_queue=False)
+
+    def _publications(self, realm: int, channel: int) -> Iterator[PublicationRow]:
+        rows = self._rows("publications", f"{_PUBLICATION}, more", _OF_CHANNEL, realm, channel)
+        for last, at_ms, expires_ms, packed, more in rows:
+            for offset, frame in enumerate(unpack(packed, more), last - more):
+                yield PublicationRow(offset, at_ms, expires_ms, frame)
 
     def _queues(self) -> Iterator[SlotRecord]:
         execute = self._connection.execute

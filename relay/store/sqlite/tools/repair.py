@@ -25,6 +25,7 @@ from relay.store.sqlite.checksums import mismatches
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_full
 from relay.store.sqlite.file import prepare
+from relay.store.sqlite.packing import BYTES, COUNT
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED, reset_epochs
 from relay.store.sqlite.schema import FORGOTTEN
 from relay.store.sqlite.tools.check import CACHE_BYTES, look, opened
@@ -79,9 +80,8 @@ INSERT OR IGNORE INTO channels SELECT realm, channel, '', 0, 0, 0, 0, 0, 0, 0, 0
 INSERT OR IGNORE INTO channel_names SELECT realm, 'recovered.' || channel, channel FROM channels c
     WHERE NOT EXISTS (SELECT 1 FROM channel_names n WHERE n.realm = c.realm AND n.channel = c.channel);
 UPDATE channels SET
-    kept = (SELECT count(*) FROM publications p WHERE p.realm = channels.realm AND p.channel = channels.channel),
-    bytes = ifnull((SELECT sum(length(frame)) FROM publications p WHERE p.realm = channels.realm
-        AND p.channel = channels.channel), 0),
+    (kept, bytes) = (SELECT ifnull(sum({COUNT}), 0), ifnull(sum({BYTES}), 0) FROM publications p
+        WHERE p.realm = channels.realm AND p.channel = channels.channel),
     retained_bytes = ifnull((SELECT length(frame) + {OVERHEAD_BYTES} FROM retained r WHERE r.realm = channels.realm
         AND r.channel = channels.channel), 0),
     last = max(last, ifnull((SELECT max(offset) FROM publications p WHERE p.realm = channels.realm
@@ -120,7 +120,7 @@ class RepairReport:
 
     Attributes:
         kept_as: The new path of the corrupt file, or "" if it was repaired in place.
-        rows: The number of rows in each table of the new file.
+        rows: The number of rows in each table of the new file. A packed row counts once for each publication.
         unread: Tables that could not be read completely.
     """
 
@@ -223,6 +223,7 @@ def _copy(path: str, problem: str) -> RepairReport:
         reset_epochs(new)
         new.execute("COMMIT")
         rows = {table: new.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in _KEYS}
+        rows["publications"] += new.execute("SELECT ifnull(sum(more), 0) FROM publications").fetchone()[0]
         new.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     except sqlite3.Error as error:
         if is_full(error, new_path):

@@ -29,6 +29,11 @@ class SeriesTests(LaneCase):
             self.assertEqual([(each.seq, each.get(kinds.REACHED)) for each in answers], [(7, len(members))] * 4)
         self.assertEqual([each.get(kinds.OFFSET) for each in answers], [7, 9, 10, 12])
 
+    def test_store_without_runs(self) -> None:
+        """A store that does not accept runs gets a record for each publication."""
+        self.twins.both(lambda side: setattr(side.core.durable, "runs", False))
+        self.assertEqual(self.answered() + self.answered(), [1, 3, 4, 6])
+
     def test_durable_refused(self) -> None:
         """Each gets the store's error, or that of the limit of what waits for it."""
         self.meet(config=Config(history=HistoryLimits(waiting_bytes_max=70)))

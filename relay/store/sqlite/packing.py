@@ -1,0 +1,52 @@
+"""Packs consecutive small publications into one row, because SQLite's cost is mostly per row.
+
+The publications in a row of ``publications`` share their channel, ``at_ms`` and ``expires_ms``. The column ``offset``
+is that of the last one, and ``more`` is the number that precede it in the row. The column ``frame`` holds::
+
+    the sizes of the first ``more`` frames, u32 little-endian each · all frames, oldest first
+
+A row with one publication therefore holds just its frame, as every row did before schema version 5.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import Final
+
+from relay.store.sqlite.checksums import ChecksumMismatch
+
+FRAME_BYTES_MAX: Final = 1024
+"""A run whose frames are larger than this on average gets a row for each, since packing would save little."""
+ROW_BYTES_MAX: Final = 16_384
+"""Runs are merged into one row up to this size. Reading one publication means reading and verifying its whole row."""
+SIZE_BYTES: Final = 4
+
+COUNT: Final = "(more + 1)"
+BYTES: Final = f"(length(frame) - {SIZE_BYTES} * more)"
+"""SQL for the number of publications in a row, and for the total size of their frames."""
+
+
+def pack(frames: Sequence[bytes]) -> bytes:
+    """Return the ``frame`` column of a row with these frames."""
+    return b"".join((struct.pack(f"<{len(frames) - 1}I", *map(len, frames[:-1])), *frames))
+
+
+def unpack(packed: bytes, more: int) -> list[bytes]:
+    """Return the frames of a row. Raises ``ChecksumMismatch`` if the row is too short for ``more``."""
+    if not more:
+        return [packed]
+    try:
+        sizes = struct.unpack_from(f"<{more}I", packed)
+    except (struct.error, TypeError):
+        raise ChecksumMismatch("a row of publications") from None
+    starts = accumulate(sizes, initial=SIZE_BYTES * more)
+    return [packed[start:end] for start, end in pairwise((*starts, len(packed)))]
+
+
+def read_as_packed(connection: sqlite3.Connection) -> None:
+    """Let this connection query the column ``more`` in a file of an older schema, without changing the file."""
+    if not connection.execute("SELECT 1 FROM pragma_table_info('publications') WHERE name = 'more'").fetchone():
+        connection.execute("CREATE TEMP VIEW publications AS SELECT *, 0 AS more FROM main.publications")

@@ -1,0 +1,153 @@
+"""Tests that runs, which SQLite stores in packed rows, behave like the same publications appended one at a time."""
+
+import os
+import random
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.store import Store
+from relay.errors import Full, InternalError
+from relay.interfaces.records import HistoryAppend, HistoryQuery, Retention
+from relay.store.quota import OVERHEAD_BYTES
+from relay.store.sqlite.schema import TO_VERSION_4
+from relay.store.sqlite.store import SqliteStore
+from relay.store.sqlite.tools import dump
+from relay.store.sqlite.tools.check import examine, opened
+from relay.store.sqlite.tools.records import StoreRecords
+from relay.store.sqlite.tools.repair import repair
+
+RETENTIONS = {"all": Retention(), "few": Retention(7), "small": Retention(0, 900), "young": Retention(40, 0, 6000)}
+FRAMES = [b"FRAME-%d" % number for number in range(10)]
+
+
+class PackingTests(SynchronousTestCase):
+    def setUp(self):
+        self.now_ms = 1_700_000_000_000
+
+    def open(self, path=None, **options):
+        path = path or os.path.join(self.mktemp(), "relay.db")
+        store = SqliteStore(path, Store(**options), lambda: self.now_ms, bytes, on_fatal=self.fail)
+        store.open()
+        store.writer.connection.execute("PRAGMA synchronous = OFF")
+        self.addCleanup(store.stop)
+        return store
+
+    def run_of(self, frames, channel="all", expires_ms=0):
+        return HistoryAppend("r", channel, frames[0], self.now_ms, RETENTIONS[channel], expires_ms, more=frames[1:])
+
+    def append(self, store, *batch):
+        store.history.append(batch, id)
+        store.run_once()
+        return [(each.offset, each.epoch, type(each.error)) for run in batch for each in run.split()]
+
+    def read(self, store, channel="all", **query):
+        found = []
+        store.history.read(HistoryQuery("r", channel, **query), found.append)
+        store.run_once()
+        return found[0]
+
+    def rows(self, store):
+        return store.writer.connection.execute("SELECT count(*) FROM publications").fetchone()[0]
+
+    def exported(self, store):
+        with closing(opened(store.path, readonly=True)) as connection, closing(StoreRecords(store.path)) as records:
+            return list(dump.publications(connection, None, None)), list(records.histories_and_queues())
+
+    def test_same_results_as_single_appends(self):
+        """Offsets, pages, retention, expiry, counters, dumps and backups do not depend on how rows are packed."""
+        dice, packed, plain = random.Random(1), self.open(), self.open()
+        for _ in range(60):
+            runs = [
+                self.run_of(
+                    [dice.randbytes(dice.randint(1, most)) for _ in range(dice.randint(1, 20))],
+                    dice.choice(list(RETENTIONS)), dice.choice((0, 0, self.now_ms + 2500)),
+                )
+                for most in dice.choices((50, 300, 4000), (8, 4, 1), k=dice.randint(1, 6))
+            ]  # fmt: skip
+            # An expired publication counts against a limit until it is deleted, which the stores do at different times.
+            runs = [run for run in runs if run.channel == "all" or not run.expires_ms]
+            singles = [each for run in runs for each in self.run_of(
+                [run.frame, *run.more], run.channel, run.expires_ms).split()]  # fmt: skip
+            self.assertEqual(self.append(packed, *runs), self.append(plain, *singles))
+            self.now_ms += dice.choice((0, 1, 1000))
+            for store in (packed, plain, packed, plain):  # a sweep that has reached the end restarts at the next tick
+                store.tick()
+                store.run_once()
+            for channel in RETENTIONS:
+                page = self.read(plain, channel)
+                for _ in range(6):
+                    query = {
+                        "after": dice.choice((0, dice.randint(page.first - 1, page.last + 1))),
+                        "before": dice.choice((0, dice.randint(page.first, page.last + 2))),
+                        "limit": dice.choice((1, 3, 15, 1000)), "bytes_max": dice.choice((0, 1, 500)),
+                        "backwards": dice.random() < 0.5, "since_ms": dice.choice((0, 0, self.now_ms - 3000)),
+                    }  # fmt: skip
+                    got, wanted = (self.read(store, channel, **query) for store in (packed, plain))
+                    self.assertEqual(
+                        (got.first, got.last, got.publications), (wanted.first, wanted.last, wanted.publications), query
+                    )
+        self.assertEqual(self.exported(packed), self.exported(plain))
+        self.assertEqual(packed.writer.budget.bytes, plain.writer.budget.bytes)
+        report = examine(packed.path)
+        self.assertEqual((report.problems, report.publications), ([], self.rows(plain)))
+        self.assertLess(self.rows(packed), self.rows(plain) / 2)
+
+    def test_runs_of_one_millisecond_share_a_row(self):
+        store = self.open()
+        self.append(store, self.run_of(FRAMES), self.run_of(FRAMES, "young"), self.run_of(FRAMES))
+        self.assertEqual(self.rows(store), 2)
+
+    def test_trimming_keeps_pace_with_large_commits(self):
+        store = self.open(trim_rows=10)
+        for _ in range(20):
+            self.append(store, *(self.run_of(FRAMES, "few") for _ in range(30)))
+        self.assertLessEqual(examine(store.path).publications, 2 * 300)
+
+    def test_a_quota_stops_a_run_where_it_would_stop_single_appends(self):
+        size = len(FRAMES[0]) + OVERHEAD_BYTES
+        store = self.open(realm_bytes_max=4 * size)
+        results = [(offset, error) for offset, _, error in self.append(store, self.run_of(FRAMES))]
+        self.assertEqual(results, [(offset, type(None)) for offset in (1, 2, 3, 4)] + [(0, Full)] * 6)
+        store = self.open(realm_bytes_max=8 * size)  # a channel at its own limit makes room instead
+        self.assertEqual([offset for offset, *_ in self.append(store, self.run_of(FRAMES, "few"))], [*range(1, 11)])
+
+    def test_damage_survives_the_shortening_of_a_row(self):
+        """Trimming rewrites the row, which must not give damaged frames a valid checksum."""
+        store = self.open()
+        self.append(store, self.run_of(FRAMES, "few"), self.run_of(FRAMES))
+        store.stop()
+        path = Path(store.path)
+        with closing(sqlite3.connect(path)) as connection, connection:
+            connection.execute(
+                "UPDATE publications SET frame = CAST(substr(frame, 1, length(frame) - 1) || 'X' AS BLOB)"
+                " WHERE channel = (SELECT channel FROM channel_names WHERE name = 'few')"
+            )
+        store = self.open(store.path)
+        store.tick()
+        store.run_once()
+        self.assertEqual(examine(store.path).publications, 17)
+        self.assertIsInstance(self.read(store, "few", limit=1).error, InternalError)
+        store.stop()
+        self.assertEqual(repair(store.path).rows["publications"], 10)
+        self.assertEqual(examine(store.path).problems, [])
+        self.assertEqual([each.frame for each in self.read(self.open(store.path), limit=99).publications], FRAMES)
+
+    def test_a_wrong_count_is_damage(self):
+        store = self.open()
+        self.append(store, self.run_of(FRAMES))
+        store.writer.connection.execute("UPDATE publications SET more = more - 1")
+        self.assertIsInstance(self.read(store, limit=99).error, InternalError)
+
+    def test_tools_read_a_file_of_the_previous_schema(self):
+        store = self.open()
+        self.append(store, *self.run_of(FRAMES).split())
+        store.stop()
+        with closing(sqlite3.connect(store.path)) as connection:
+            connection.executescript(TO_VERSION_4)
+        report = examine(store.path)
+        self.assertEqual((report.version, report.publications, report.problems), (4, 10, []))
+        with closing(opened(store.path, readonly=True)) as connection:
+            self.assertEqual([each["frame"] for each in dump.publications(connection, None, None)], FRAMES)
