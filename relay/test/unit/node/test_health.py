@@ -64,6 +64,11 @@ class HealthTests(SynchronousTestCase):
         status, body = self.readyz()
         self.assertEqual((status, json.loads(body)["problems"][0]["kind"]), (200, "clock"))
 
+    def test_offline_node_reports_draining(self):
+        self.node.config = structs.replace(self.node.config, offline=True)
+        status, body = self.readyz()
+        self.assertEqual((status, json.loads(body)["status"]), (503, "draining"))
+
     def test_kinds_can_be_excluded(self):
         self.reporter.found = [DISK]
         self.assertEqual(self.readyz("?exclude=majority")[0], 503)

@@ -11,12 +11,13 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
 from relay.config import Limits
+from relay.dialects.teleport import frames
 from relay.test.support.fixtures.listener import json_lines, publication
 from relay.test.support.fixtures.mqtt import connect
 from relay.test.support.fixtures.quic import AWAY, HOME, Client, World
 from relay.wire import kinds
 from relay.wire.binary import encode_stream
-from relay.wire.quic_connection import ALPN_MQTT, WINDOW_BYTES
+from relay.wire.quic_connection import ALPN, ALPN_MQTT, WINDOW_BYTES
 from relay.wire.quic_link import APART, first_frame_bytes
 
 
@@ -71,6 +72,16 @@ class Session(SynchronousTestCase):
         world.settle(19)
         self.assertEqual(len(world.port.transports), 1)
         world.settle(8)
+        self.assertEqual(world.port.transports, set())
+
+    def test_teleport_listener_keeps_idle_connections_alive(self):
+        """erpc's clients send no pings. A client that has gone still times out."""
+        world = World(protocols=("teleport",), idle_timeout_s=8.0, alpn=[ALPN])
+        Client(world).connect().link.write(frames.write(frames.V6, frames.Frame(frames.PUSH, b"1", "/a")))
+        world.settle(20)
+        self.assertEqual((len(world.port.transports), world.heard[-1].name), (1, "a"))
+        world.clients.clear()
+        world.settle(20)
         self.assertEqual(world.port.transports, set())
 
     def test_closed_connection_has_no_reference_cycles(self):
