@@ -325,6 +325,7 @@ STARTERS: dict[str, Callable[[], AbstractContextManager[Deployment]]] = {
     "nats-plain": lambda: nats(production=False),
     "nats-cluster": lambda: nats(nodes=3),
     "jetstream": lambda: nats(jetstream=""),
+    "jetstream-cluster": lambda: nats(nodes=3, jetstream=""),
     "jetstream-synced-cluster": lambda: nats(nodes=3, jetstream="sync_interval: always"),
     "centrifugo": centrifugo,
     "mosquitto": mosquitto,

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, Literal
 
 import attrs
 import report
@@ -38,7 +38,9 @@ class Figure:
     Attributes:
         values: The quantity in each round. It is a ratio unless there is a ``unit``.
         measured: relay's absolute figure, with its unit.
-        baseline: The name and absolute figure of what relay is compared with.
+        baseline: The name of what relay is compared with.
+        baseline_measured: Its absolute figure.
+        kind: A ratio is work per CPU second as a multiple of a peer's; a cost is a multiple of the plain case.
         details: The raw measurements, for the JSON file.
     """
 
@@ -48,7 +50,9 @@ class Figure:
     target: Target | None
     measured: str = ""
     baseline: str = ""
+    baseline_measured: str = ""
     unit: str = ""
+    kind: Literal["ratio", "cost", "other"] = "other"
     details: dict[str, Any] = attrs.field(factory=dict)
 
     @property
@@ -66,17 +70,36 @@ class Figure:
         """The median, with the range if there were several rounds."""
         return f"{middle(list(self.values)) if len(self.values) > 1 else short(self.median)} {self.unit}".strip()
 
+    @property
+    def compared_with(self) -> str:
+        """The baseline's name and absolute figure."""
+        return f"{self.baseline} {self.baseline_measured}".strip()
+
     def line(self) -> str:
         """Return a line for the terminal."""
         target = f"{self.verdict} ({self.target})" if self.target else ""
-        return f"{self.name:24} {self.summary:22} {target:34} {'; '.join(filter(None, (self.measured, self.baseline)))}"
+        absolute = "; ".join(filter(None, (self.measured, self.compared_with)))
+        return f"{self.name:24} {self.summary:22} {target:34} {absolute}"
 
     def as_json(self) -> dict[str, Any]:
         """Return the figure as a JSON-compatible dict."""
         return {**attrs.asdict(self), "median": self.median, "verdict": self.verdict}
 
 
-def table(figures: Iterable[Figure]) -> str:
-    """Return the table for the manual, which has no targets."""
-    rows = [(each.title, each.measured, each.baseline, each.summary) for each in figures]
-    return report.table(("Workload", "relay", "Compared with", "Result"), rows)
+def for_manual(figures: Sequence[Figure]) -> list[str]:
+    """Return the manual's paragraphs, which have no targets: a table of ratios, then the costs, then the rest."""
+    rows, costs, others = [], [], []
+    for each in figures:
+        if each.kind == "ratio":
+            peer = "" if each.baseline == "nats-server" else f" ({each.baseline})"
+            ratio = f"{each.median:.2f} ({min(each.values):.1f}\N{EN DASH}{max(each.values):.1f})"
+            rows.append((each.title + peer, each.measured.removesuffix(" µs"), ratio))
+        elif each.kind == "cost":
+            costs.append(f"{each.title} {each.median:.1f}")
+        else:
+            others.append(f"{each.title}: {each.summary}" + (f" ({each.compared_with})." if each.baseline else "."))
+    return [
+        report.table(("Workload (peer, if not nats-server)", "µs", "Ratio"), rows),
+        report.paragraph(f"CPU time as a multiple of the plain case: {'; '.join(costs)}."),
+        report.paragraph(" ".join(others)),
+    ]

@@ -157,7 +157,7 @@ def summary(figures: Figures, there: dict[str, Peer]) -> str:
         for name, results in sorted(found.items(), key=lambda each: -statistics.median(map(per_core, each[1]))):
             lines.append(
                 (
-                    there[name].name + " *" * any(each.generator_is_limit for each in results),
+                    there[name].name.replace("(uv, ", "(") + " *" * any(each.generator_is_limit for each in results),
                     short(statistics.median(map(rate, results))),
                     short(statistics.median(each.cpu_us or 0.0 for each in results)),
                     "1" if name == row.base else middle(ratios(results, found[row.base], per_core)),

@@ -1,6 +1,6 @@
 """The rows of the production comparison: their workloads, what each is compared with, and their targets.
 
-docs/internals/benchmarks.md describes the method.
+``bench/README.md`` describes the method.
 """
 
 from __future__ import annotations
@@ -124,8 +124,8 @@ class Comparison:
         ratios = [one / other if as_cost else other / one for one, other in zip(cost, base, strict=True)]
         return Figure(
             self.name, self.title, ratios, self.target,
-            _median_us(cost), f"{baseline} {_median_us(base)}",
-            details={"relay": ours, "baseline": theirs},
+            _median_us(cost), baseline, _median_us(base),
+            kind="cost" if as_cost else "ratio", details={"relay": ours, "baseline": theirs},
         )  # fmt: skip
 
     def _cost_us(self, result: Round) -> float:
@@ -221,18 +221,22 @@ GROUPS: dict[str, Sequence[Row]] = {
     ),
     "bodies": tuple(_bodies()),
     "mqtt": (
-        Comparison("mqtt-qos0", "MQTT pairs, QoS 0, TCP", MQTT_PAIRS, Target(1.0, 1.3), **_MQTT),
-        Comparison("mqtt-qos1", "MQTT pairs, QoS 1, TCP", MQTT_PAIRS | ACK, Target(1.0, 1.3), **_MQTT),
+        Comparison("mqtt-qos0", "MQTT QoS 0, TCP", MQTT_PAIRS, Target(1.0, 1.3), **_MQTT),
+        Comparison("mqtt-qos1", "MQTT QoS 1, TCP", MQTT_PAIRS | ACK, Target(1.0, 1.3), **_MQTT),
     ),
-    "connections": (Comparison("handshake", "Handshake, token and subscription", HANDSHAKES, Target(0.95, 1.2)),),
+    "connections": (Comparison("handshake", "New sessions", HANDSHAKES, Target(0.95, 1.2)),),
     "stores": (
         Comparison(
             "durable-1", "Durable, one node, TCP", DURABLE, Target(0.8, 1.2),
-            baseline=Side("jetstream", label="JetStream, unsynced"), transport="tcp", longer=2,
+            baseline=Side("jetstream", label="unsynced JetStream"), transport="tcp", longer=2,
         ),
         Comparison(
-            "durable-3", "Durable, three replicas, TCP", DURABLE, Target(1.0, 2), Side("relay-cluster"),
-            Side("jetstream-synced-cluster", label="JetStream, synced"), "tcp", longer=3,
+            "durable-3", "Durable, three nodes, TCP", DURABLE, Target(1.0, 2), Side("relay-cluster"),
+            Side("jetstream-synced-cluster", label="synced JetStream"), "tcp", longer=3,
+        ),
+        Comparison(
+            "durable-3-unsynced", "Durable, three nodes, TCP", DURABLE, None, Side("relay-cluster"),
+            Side("jetstream-cluster", label="unsynced JetStream"), "tcp", longer=2,
         ),
     ),
     "cluster": (
@@ -240,24 +244,24 @@ GROUPS: dict[str, Sequence[Row]] = {
         Comparison("cluster-calls-tcp", "Calls between nodes, TCP", CALLS, Target(0.7, 1.2), *_CLUSTERS, "tcp"),
     ),
     "python": (
-        _python("python-publish", "Python client: publish", STREAM, Target(0.7, 1)),
-        _python("python-call", "Python client: call", CALLS | {"window": 50}, Target(1.0, 1.3)),
+        _python("python-publish", "Python publish, TCP", STREAM, Target(0.7, 1)),
+        _python("python-call", "Python calls, TCP", CALLS | {"window": 50}, Target(1.0, 1.3)),
     ),
     "costs": (
-        _cost("metadata-stream", "Metadata: stream", STREAM, _METADATA),
-        _cost("metadata-calls", "Metadata: calls", CALLS, _METADATA),
-        _cost("history-stream", "In-memory history: stream", STREAM, Side("relay-plain", {"channel": "memory"})),
-        _cost("ack-stream", "Acknowledgements: stream", STREAM, Side("relay-plain", ACK)),
-        _cost("sampling-stream", "Sampled tracing: stream", STREAM, Side("relay-sampling")),
-        _cost("sampling-calls", "Sampled tracing: calls", CALLS, Side("relay-sampling")),
-        _cost("trace-stream", "Live trace of another channel: stream", STREAM, Side("relay-live-trace")),
-        _cost("trace-calls", "Live trace of another channel: calls", CALLS, Side("relay-live-trace")),
+        _cost("metadata-stream", "metadata in streams", STREAM, _METADATA),
+        _cost("metadata-calls", "metadata in calls", CALLS, _METADATA),
+        _cost("history-stream", "in-memory history", STREAM, Side("relay-plain", {"channel": "memory"})),
+        _cost("ack-stream", "acknowledgements", STREAM, Side("relay-plain", ACK)),
+        _cost("sampling-stream", "sampled tracing of streams", STREAM, Side("relay-sampling")),
+        _cost("sampling-calls", "sampled tracing of calls", CALLS, Side("relay-sampling")),
+        _cost("trace-stream", "streams during an unrelated live trace", STREAM, Side("relay-live-trace")),
+        _cost("trace-calls", "calls during an unrelated live trace", CALLS, Side("relay-live-trace")),
         # This should cost nothing; the margin is for the variation between two processes.
-        _cost("hook-stream", "Hook on another channel: stream", STREAM, Side("relay-hook"), most=1.2),
+        _cost("hook-stream", "a hook on another channel", STREAM, Side("relay-hook"), most=1.2),
     ),
     "workers": (
-        _cost("workers-same", "Two workers: calls within one", CALLS, Side("relay-workers", workers=1)),
-        _cost("workers-across", "Two workers: calls between them", CALLS, Side("relay-workers", workers=2)),
+        _cost("workers-same", "calls within one of two workers", CALLS, Side("relay-workers", workers=1)),
+        _cost("workers-across", "calls between two workers", CALLS, Side("relay-workers", workers=2)),
     ),
     "footprint": (
         Procedure("idle-sessions", (), _sessions),
