@@ -92,7 +92,7 @@ def for_manual(figures: Sequence[Figure]) -> list[str]:
     for each in figures:
         if each.kind == "ratio":
             peer = "" if each.baseline == "nats-server" else f" ({each.baseline})"
-            ratio = f"{each.median:.2f} ({min(each.values):.1f}\N{EN DASH}{max(each.values):.1f})"
+            ratio = f"{each.median:.2f} ({_bound(min(each.values))}\N{EN DASH}{_bound(max(each.values))})"
             rows.append((each.title + peer, each.measured.removesuffix(" µs"), ratio))
         elif each.kind == "cost":
             costs.append(f"{each.title} {each.median:.1f}")
@@ -103,3 +103,7 @@ def for_manual(figures: Sequence[Figure]) -> list[str]:
         report.paragraph(f"CPU time as a multiple of the plain case: {'; '.join(costs)}."),
         report.paragraph(" ".join(others)),
     ]
+
+
+def _bound(ratio: float) -> str:
+    return f"{ratio:.2f}" if ratio < 1 else f"{ratio:.1f}"
