@@ -7,7 +7,7 @@ established connection directly to OpenSSL, and leaves handshakes, errors and cl
 OpenSSL's two memory buffers (BIOs) grow to the largest read and write, and never shrink. They are replaced with empty
 ones after the handshake and after large messages, so that an idle connection does not keep that memory.
 
-It needs ``relay/wire/_tls.c`` and pyOpenSSL's private handles. Without either, ``TlsProtocol`` is Twisted's own class.
+It needs ``relay/wire/_tls.c`` and pyOpenSSL's private handles. Without either, listeners use ``PureTlsProtocol``.
 """
 
 from __future__ import annotations
@@ -57,7 +57,17 @@ _table: Final = None if decrypt is None else function_table()
 _Base: Any = TLSMemoryBIOProtocol  # its methods have no type annotations
 
 
-class FastTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
+class PureTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
+    """Twisted's TLS protocol, changed only so that a closed connection is freed without the garbage collector."""
+
+    def _tlsShutdownFinished(self, reason: Failure | None) -> None:  # noqa: N802 - Twisted's name
+        """Drop the error's traceback, whose frames would keep the connection alive in a reference cycle."""
+        if reason is not None and reason.value is not None:
+            reason.tb = reason.value.__traceback__ = None
+        super()._tlsShutdownFinished(reason)
+
+
+class FastTlsProtocol(PureTlsProtocol):
     """Twisted's TLS protocol, with a direct path to OpenSSL for application data."""
 
     _handles: bytes | None = None
@@ -155,18 +165,18 @@ class FastTlsProtocol(_Base):  # type: ignore[misc]  # see _Base
 
     def _ended(self, plain: bytes, result: int) -> None:
         """Deliver the last plaintext, and handle the close or error for which ``SSL_read`` returned ``result``."""
-        error = Failure(SSL.Error([("", "", "a record could not be read")]))
+        error = SSL.Error([("", "", "a record could not be read")])
         try:
             self._tlsConnection._raise_ssl_error(self._tlsConnection._ssl, result)
-        except SSL.Error:
-            error = Failure()
+        except SSL.Error as raised:
+            error = raised.with_traceback(None)  # the traceback would form a reference cycle with this frame
         if plain:
             self.wrappedProtocol.dataReceived(plain)
-        if error.check(SSL.ZeroReturnError):
+        if isinstance(error, SSL.ZeroReturnError):
             self._flushReceiveBIO()  # OpenSSL reports the peer's close_notify again
         else:
-            self._tlsShutdownFinished(error)
+            self._tlsShutdownFinished(Failure(error))
 
 
-TlsProtocol: Final[type[TLSMemoryBIOProtocol]] = TLSMemoryBIOProtocol if _table is None else FastTlsProtocol
+TlsProtocol: Final[type[TLSMemoryBIOProtocol]] = PureTlsProtocol if _table is None else FastTlsProtocol
 """The class for a listener's TLS connections."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import gc
+import weakref
 from unittest import mock
 
 from OpenSSL import SSL
@@ -171,6 +173,30 @@ class ListenerTests(RecordCases, TlsCase):
             self.assertEqual(allocated(application), [True, not fast])
             self.clock.advance(tls_records.SHRINK_AFTER_S)
             self.assertEqual(allocated(application), [not fast] * 2)
+
+    def test_closed_connection_is_freed_without_the_collector(self):
+        """However a connection ends, it leaves no reference cycle. Thousands would make a long collection."""
+
+        def close_notify(client, transport):
+            client.tls.shutdown()
+            transport.feed(self.records(client))
+
+        endings = {
+            "close_notify": close_notify,
+            "lost": lambda client, transport: None,
+            "damaged": lambda client, transport: transport.feed(self.records(client, b"data")[:-4] + bytes(4)),
+            "closed": lambda client, transport: transport.protocol.loseConnection(),
+            "aborted": lambda client, transport: transport.protocol.abortConnection(),
+        }
+        gc.disable()
+        self.addCleanup(gc.enable)
+        for name, end in endings.items():
+            for client, application, transport in self.connections():
+                wrapper = weakref.ref(transport.protocol)
+                end(client, transport)
+                transport.lose()
+                transport.protocol = application.transport = None
+                self.assertIsNone(wrapper(), name)
 
     def test_installed_pyopenssl_has_the_handles(self):
         self.assertIsNotNone(tls_records.function_table())
