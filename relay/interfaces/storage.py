@@ -30,7 +30,7 @@ if TYPE_CHECKING:
         SessionChange,
         StoredSession,
     )
-    from relay.wire.message import Message
+    from relay.wire.message import Message, Sender
 
 
 class IHistory(Interface):
@@ -96,6 +96,17 @@ class IEventHistory(IHistory):
         The event must not have any optional fields yet. It does not expire, and does not become the channel's last
         value. If this raises ``Full``, the event still has no fields.
         """
+
+    def has_room(realm: str, channel: str, retention: Retention, count: int, size: int) -> bool:
+        """Return whether ``keep_all`` may be called with up to ``count`` events of ``size`` bytes in all.
+
+        It may not if the history does not exist yet, has another retention, or is close to a limit of the store.
+        """
+
+    def keep_all(
+        realm: str, channel: str, sender: Sender, bodies: Sequence[bytes], codecs: Sequence[int], at_ms: int
+    ) -> tuple[int, str]:
+        """Store several events from one sender as ``keep`` would, and return the first offset and the epoch."""
 
 
 class IHistoryCatalog(Interface):

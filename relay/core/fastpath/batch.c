@@ -338,6 +338,9 @@ int settle_from(struct run *run, PyObject *sender)
     struct batch *batch = &run->batch;
     struct made made;
     struct receipts receipts;
+    struct positions positions;
+    positions.bodies = NULL;
+    positions.cost = 0;
     memset(made.joined, 0, sizeof made.joined);
     made.fields = NULL;
     made.count = receipts.count = 0;
@@ -346,11 +349,14 @@ int settle_from(struct run *run, PyObject *sender)
     Py_INCREF(sender);
     run->looked = false;
     int64_t reached = batch->first.kind ? count_arrived(run, &batch->first, batch->count, batch->body_bytes) : 0;
+    if (reached == 0 && batch->first.kind == PUBLISH && AT(batch->route, CachedRoute, remembered) == Py_True)
+        reached = remember(run, &positions);
     if (reached == 0 && batch->to == Py_None)
         reached = store(run, sender);
     else if (reached == 0)
         reached = PyDict_CheckExact(batch->to) ? deliver_to_all(run, sender, &made) : send_to_one(run, sender, &made);
     for (size_t each = 0; batch->acknowledged && each < batch->count; each++) {
+        receipts.positions[receipts.count] = positions.bodies == NULL ? (struct span){0} : batch->entries[each].fields;
         if ((receipts.seqs[receipts.count] = batch->entries[each].acknowledge))
             receipts.reached[receipts.count++] = reached + batch->entries[each].reached;
     }
@@ -358,6 +364,8 @@ int settle_from(struct run *run, PyObject *sender)
         Py_DECREF(made.messages[--made.count]);
     for (size_t each = 0; each <= WS_JSON; each++)
         Py_XDECREF(made.joined[each]);
+    receipts.position_cost = positions.cost;
+    Py_XDECREF(positions.bodies);
     Py_XDECREF(made.fields);
     Py_DECREF(sender);
     empty(batch);

@@ -1,4 +1,5 @@
-/* The fields that the fast path understands: a user, a deadline, metadata, and the counts in an acknowledgement.
+/* The fields that the fast path understands: a user, a deadline, metadata, a position in a history, and the counts in
+ * an acknowledgement.
  *
  * They are always held in the binary encoding. A frame with any other field takes the slow path, as does one whose
  * fields Python would reject, change or encode differently. The Python equivalent is Hub.forwarded. */
@@ -124,8 +125,9 @@ PyObject *fields_object(struct span section)
     PyObject *found = PyDict_New();
     unsigned number;
     for (struct span value; found != NULL && next_field(&section, &number, &value);) {
-        PyObject *object =
-            number == METADATA ? map_object(value) : PyLong_FromUnsignedLongLong(read_number(value.at, value.size));
+        PyObject *object = number == METADATA ? map_object(value)
+                           : number == EPOCH  ? text_object(value)
+                                              : PyLong_FromUnsignedLongLong(read_number(value.at, value.size));
         if (put(found, object == NULL ? NULL : PyLong_FromLong(number), object) < 0)
             Py_CLEAR(found);
     }

@@ -10,15 +10,18 @@
 
 typedef const unsigned char *cursor;
 
-enum key { KIND, SEQ, NAME, BODY, TEXT_BODY, USER_FIELD, DEADLINE_FIELD, METADATA_FIELD, KEYS };
+enum key { KIND, SEQ, NAME, BODY, TEXT_BODY, USER_FIELD, DEADLINE_FIELD, METADATA_FIELD, RECEIVED_FIELD, KEYS };
 
 #define WORD(text) {(const unsigned char *)(text), sizeof(text) - 1}
 static const struct span KEY_WORDS[KEYS] = {
     WORD("\"kind\""), WORD("\"seq\""),  WORD("\"name\""),        WORD("\"body\""),
     WORD("\"text\""), WORD("\"user\""), WORD("\"deadline_ms\""), WORD("\"metadata\""),
+    WORD("\"received\""),
 };
-static const struct span KIND_WORDS[] = {WORD("\"publish\""), WORD("\"push\""), WORD("\"pull\""), WORD("\"reply\"")};
-static const unsigned KINDS[] = {PUBLISH, PUSH, PULL, REPLY};
+static const struct span KIND_WORDS[] = {
+    WORD("\"publish\""), WORD("\"push\""), WORD("\"pull\""), WORD("\"reply\""), WORD("\"pong\""),
+};
+static const unsigned KINDS[] = {PUBLISH, PUSH, PULL, REPLY, PONG};
 
 /* Skip one of `count` words, and set `*index` to its index. */
 static cursor read_word(cursor at, cursor end, const struct span *words, size_t count, size_t *index)
@@ -103,7 +106,7 @@ static cursor read_field(enum key key, cursor at, cursor end, struct frame *fram
         *(*out)++ = USER;
         at = read_string(at, end, out, 2);
     } else if ((at = read_integer(at, end, &number)) != NULL) {
-        *out = write_number_field(*out, DEADLINE_MS, number);
+        *out = write_number_field(*out, key == DEADLINE_FIELD ? DEADLINE_MS : RECEIVED, number);
     }
     frame->fields.size = (size_t)(*out - frame->fields.at);
     return at;

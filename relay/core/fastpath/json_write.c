@@ -42,8 +42,13 @@ static unsigned char *write_fields(unsigned char *at, struct span section)
 {
     unsigned number;
     for (struct span value; next_field(&section, &number, &value);) {
+        if (number == EPOCH) {
+            at = write_string(PUT(at, ",\"epoch\":"), value);
+            continue;
+        }
         if (number != METADATA) {
             at = number == DEADLINE_MS ? PUT(at, ",\"deadline_ms\":")
+                 : number == OFFSET    ? PUT(at, ",\"offset\":")
                  : number == ADDRESSED ? PUT(at, ",\"addressed\":")
                                        : PUT(at, ",\"reached\":");
             at = write_integer(at, read_number(value.at, value.size));

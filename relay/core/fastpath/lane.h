@@ -18,8 +18,8 @@
 
 #include "../../wire/frames.h"
 
-enum { PUSH = 16, PULL = 17, REPLY = 18, PUBLISH = 32, EVENT = 33 }; /* relay/wire/kinds.py */
-enum { USER = 6, DEADLINE_MS = 20, METADATA = 34, ADDRESSED = 41, REACHED = 42 };
+enum { PONG = 4, PUSH = 16, PULL = 17, REPLY = 18, PUBLISH = 32, EVENT = 33 }; /* relay/wire/kinds.py */
+enum { USER = 6, OFFSET = 16, EPOCH = 17, DEADLINE_MS = 20, METADATA = 34, RECEIVED = 36, ADDRESSED = 41, REACHED = 42 };
 enum { RAW = 0, TEXT = 1, JSON = 2 };
 enum { BINARY_STREAM = 0, WS_BINARY = 4, WS_JSON = 5 }; /* relay/wire/contracts.py */
 enum { OPEN = 2 };                                      /* relay/core/sessions/connection.py */
@@ -44,6 +44,7 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
     X(FastPath, forwarded_bytes_max) X(FastPath, paths)                                                                \
     X(FastPath, inspectors) X(FastPath, replies_inspected) X(CachedRoute, inspected) X(Hub, observing)                 \
     X(Hub, sample_gap) X(Hooks, before_message) X(Hooks, before_publish) X(Hooks, after_message)                       \
+    X(CachedRoute, remembered)                                                                                         \
     X(CachedRoute, name) X(CachedRoute, allowed) X(CachedRoute, plain) X(CachedRoute, echo) X(CachedRoute, local)      \
     X(CachedRoute, direct) X(CachedRoute, durable)                                                                     \
     X(Connection, heard) X(Connection, state) X(Connection, _pace) X(Connection, session) X(Connection, peer)          \
@@ -66,6 +67,7 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
 
 /* The methods and attributes that are looked up by name. */
 #define NAMES(X)                                                                                                      \
+    X(can_remember) X(remember)                                                                                        \
     X(receive) X(encode) X(decode) X(decode_json) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch)  \
     X(rest) X(answer) X(conclude) X(store) X(count_bytes) X(charge) X(push)                                            \
     X(is_elsewhere)
@@ -226,12 +228,24 @@ struct batch {
     struct entry entries[ENTRIES_MAX];
 };
 
+#define EPOCH_BYTES_MAX 32
+#define POSITION_BYTES_MAX (2 * FIELD_HEAD_BYTES + sizeof(uint64_t) + EPOCH_BYTES_MAX)
+
+/* Where the entries of a batch are in an in-memory history. */
+struct positions {
+    PyObject *bodies; /* an owned tuple, or NULL if the channel has no such history */
+    int64_t cost;     /* of one position in a resume buffer */
+    unsigned char fields[ENTRIES_MAX][POSITION_BYTES_MAX];
+};
+
 /* The replies that are due for a settled batch of pushes or publications. */
 struct receipts {
     size_t count;
     int64_t addressed; /* 0 for publications */
     uint32_t seqs[ENTRIES_MAX];
     int64_t reached[ENTRIES_MAX];
+    struct span positions[ENTRIES_MAX]; /* empty without an in-memory history */
+    int64_t position_cost;
 };
 
 /* The state of one read. All references are owned except `lane` and `connection`, which are borrowed arguments. */
@@ -280,6 +294,9 @@ enum outcome reply(struct run *run, const struct frame *frame);
 enum outcome publish_or_push(struct run *run, const struct frame *frame);
 int store(struct run *run, PyObject *sender);
 int acknowledge(struct run *run, const struct receipts *receipts);
+
+/* history.c */
+int remember(struct run *run, struct positions *positions);
 
 /* links.c */
 enum outcome ask_elsewhere(struct run *run, const struct frame *frame, PyObject *user, PyObject *to);

@@ -35,6 +35,12 @@ static enum outcome find_members(struct run *run, PyObject **to)
     const enum outcome outcome = permitted(run, shapes.nothing);
     if (outcome != TAKEN)
         return outcome;
+    if (AT(run->route, CachedRoute, remembered) == Py_True) {
+        PyObject *verdict = CALL(can_remember, run->lane, run->session, run->route);
+        const bool possible = verdict == Py_True;
+        if (done(verdict) < 0 || !possible)
+            return PyErr_Occurred() ? FAILED : leave(run, FOR_RULE);
+    }
     *to = CALL(members, run->lane, run->session, run->route);
     return *to == NULL ? FAILED : *to == Py_None ? leave(run, FOR_HOOK) : TAKEN;
 }
@@ -99,30 +105,31 @@ static enum outcome publish_durable(struct run *run, const struct frame *frame)
     return outcome;
 }
 
-static int acknowledge_in_python(struct run *run, uint32_t seq, int64_t addressed, int64_t reached)
+static int acknowledge_in_python(struct run *run, uint32_t seq, struct span section)
 {
-    PyObject *numbers[] = {PyLong_FromUnsignedLong(seq), PyLong_FromLongLong(addressed), PyLong_FromLongLong(reached)};
-    const bool failed = !numbers[0] || !numbers[1] || !numbers[2] ||
-                        done(CALL(answer, run->lane, run->session, numbers[0], numbers[1], numbers[2])) < 0;
-    for (size_t each = 0; each < 3; each++)
-        Py_XDECREF(numbers[each]);
-    return failed ? -1 : 0;
+    PyObject *number = PyLong_FromUnsignedLong(seq), *fields = number == NULL ? NULL : fields_object(section);
+    const int failed = fields == NULL ? -1 : done(CALL(answer, run->hub, run->session, number, fields));
+    Py_XDECREF(number);
+    Py_XDECREF(fields);
+    return failed;
 }
 
 /* Send the replies for a batch that has been settled, as a batch of their own. Return -1 on error. */
 int acknowledge(struct run *run, const struct receipts *receipts)
 {
-    unsigned char fields[ENTRIES_MAX][2 * (FIELD_HEAD_BYTES + sizeof(uint64_t))];
+    unsigned char fields[ENTRIES_MAX][2 * (FIELD_HEAD_BYTES + sizeof(uint64_t)) + POSITION_BYTES_MAX];
     for (size_t each = 0; each < receipts->count; each++) {
         unsigned char *end = fields[each];
         if (receipts->addressed)
             end = write_number_field(end, ADDRESSED, (uint64_t)receipts->addressed);
         end = write_number_field(end, REACHED, (uint64_t)receipts->reached[each]);
-        const struct frame frame = {.forwarded = {fields[each], (size_t)(end - fields[each])}};
+        end = write_span(end, receipts->positions[each]);
+        const struct frame frame = {
+            .forwarded = {fields[each], (size_t)(end - fields[each])}, .metadata_cost = receipts->position_cost,
+        };
         if (make_room(run, &frame, run->session, NULL, REPLY) == TAKEN)
             add_entry(run, &frame, receipts->seqs[each], NULL);
-        else if (settle(run) < 0 ||
-                 acknowledge_in_python(run, receipts->seqs[each], receipts->addressed, receipts->reached[each]) < 0)
+        else if (settle(run) < 0 || acknowledge_in_python(run, receipts->seqs[each], frame.forwarded) < 0)
             return -1;
     }
     return settle(run);
@@ -150,6 +157,8 @@ enum outcome publish_or_push(struct run *run, const struct frame *frame)
         return publish_durable(run, frame);
     if (run->storing)
         return LEFT;
+    if (frame->fields.size && AT(run->route, CachedRoute, remembered) == Py_True)
+        return leave(run, FOR_OPTIONS);
     const struct batch *batch = &run->batch;
     if (!batch->count)
         outcome = begin_batch(run, frame);

@@ -173,19 +173,30 @@ static bool read_binary(struct span whole, struct frame *frame)
     return true;
 }
 
-/* Return the Message for a frame without fields or critical flags, or NULL on error. */
+/* Return whether `frame`, read from JSON, is a pong whose only field is the number of frames received. Clients send
+ * one for every few large messages. */
+static bool is_confirmation(const struct frame *frame)
+{
+    struct span section = frame->fields, value;
+    unsigned number;
+    return frame->kind == PONG && next_field(&section, &number, &value) && number == RECEIVED && !section.size;
+}
+
+/* Return the Message for a frame without critical flags, and without fields other than numbers, or NULL on error. */
 static PyObject *message_of(const struct frame *frame)
 {
     PyObject *message = NULL;
     PyObject *parts[] = {
         PyLong_FromLong(frame->kind), NULL, bytes_of(frame->body), PyLong_FromLong(frame->codec),
-        PyLong_FromLong(frame->flags), PyLong_FromUnsignedLong(frame->seq),
+        PyLong_FromLong(frame->flags), PyLong_FromUnsignedLong(frame->seq), NULL,
     };
     if (parts[0] && parts[2] && parts[3] && parts[4] && parts[5])
         parts[1] = PyUnicode_DecodeUTF8((const char *)frame->name.at, (Py_ssize_t)frame->name.size, NULL);
     if (parts[1] != NULL)
-        message = PyObject_Vectorcall((PyObject *)shapes.Message, parts, 6, NULL);
-    for (size_t each = 0; each < 6; each++)
+        parts[6] = frame->fields.size ? fields_object(frame->fields) : Py_NewRef(Py_None);
+    if (parts[6] != NULL)
+        message = PyObject_Vectorcall((PyObject *)shapes.Message, parts, 7, NULL);
+    for (size_t each = 0; each < 7; each++)
         Py_XDECREF(parts[each]);
     return message;
 }
@@ -234,7 +245,7 @@ static enum outcome execute_frame(struct run *run, PyObject *peer, struct span w
         if (settle(run) < 0) /* the open batch may be what blocked the frame, so flush it and retry */
             return FAILED;
     }
-    const bool simple = parsed && !frame.fields.size && frame.flags <= 0xFF;
+    const bool simple = parsed && frame.flags <= 0xFF && (!frame.fields.size || (buffer && is_confirmation(&frame)));
     return execute_in_python(run, simple ? message_of(&frame) : decode(run, whole, buffer != NULL));
 }
 

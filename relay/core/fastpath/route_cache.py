@@ -14,7 +14,7 @@ invalidate them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from twisted.logger import Logger
 
@@ -34,7 +34,7 @@ from relay.core.sessions.outbox import BufferedPeer, Outbox, WriteThroughOutbox
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
 from relay.core.sessions.session import EmptyResumeBuffer, Session
 from relay.hooks import Hooks
-from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
+from relay.interfaces import IDirectProvider, IEventHistory, ILocalProvider, IResponder
 from relay.util.token_bucket import TokenBucket
 from relay.wire import kinds, names
 from relay.wire.binary import decode_frame
@@ -51,6 +51,9 @@ log = Logger(namespace="relay.core.lane.routes")
 COMPILED: Final = extension.prepare is not None
 ACTIONS: Final[dict[int, Action]] = {kinds.PULL: "call", kinds.PUSH: "push", kinds.PUBLISH: "publish"}
 NO_DEADLINE: Final = -1
+ENTRIES_MAX: Final = 64
+BATCH_BYTES_MAX: Final = 65_536
+"""The limits of a batch, as in ``lane.h``. Only a batch of one frame can be larger."""
 PATHS: Final = ("fast", "hook", "cluster", "rate", "options", "rule", "state")
 """The indexes of ``FastPath.paths``: the fast path, and the reasons for leaving it.
 
@@ -73,13 +76,15 @@ class CachedRoute:
         inspected: Whether a hook or an observer must see the frames that this node's clients send.
         echo: Whether the sender also receives its own publications.
         durable: Whether publications must be stored before delivery.
+        remembered: Whether publications are added to an in-memory history, which is then ``history``.
         local: The in-process handler for the name, if any.
         direct: A shortcut that calls ``local``, if it has one.
         allowed: The last permissions that allowed all frames of this route.
     """
 
     __slots__ = (
-        "_may_be_registered", "action", "allowed", "direct", "durable", "echo", "inspected", "local", "name", "plain",
+        "_may_be_registered", "action", "allowed", "direct", "durable", "echo", "history", "inspected", "local", "name",
+        "plain", "remembered",
     )  # fmt: skip
 
     def __init__(self, hub: Hub, kind: int, name: str, may_be_registered: Callable[[str], bool]) -> None:
@@ -92,8 +97,11 @@ class CachedRoute:
         self.inspected = is_inspected(hub, kind, name)
         self.echo = kind != kinds.PUBLISH or rule.echo
         self.durable = kind == kinds.PUBLISH and publish_batch.is_plain(rule)
+        self.remembered = kind == kinds.PUBLISH and rule.history is not None and rule.history.kind == "memory"
+        self.history: IEventHistory | None = None
         if kind == kinds.PUBLISH:
-            self.plain = self.durable or not (rule.history or rule.slow or rule.retained or rule.timestamp)
+            stored = rule.history is not None and not self.remembered
+            self.plain = self.durable or not (stored or rule.slow or rule.retained or rule.timestamp)
         else:
             self.plain = kind == kinds.PULL or not any(names.matches(each.pattern, name) for each in hub.config.pushes)
         self.local: ILocalProvider | None = hub.local.get(name) if kind == kinds.PULL else None
@@ -189,6 +197,15 @@ class FastPath:
             hub.metrics.publications.begin_batch((realm.name, route.name))
         return receivers(realm, route.name) or _NOBODY
 
+    def can_remember(self, session: Session, route: CachedRoute) -> bool:
+        """Return whether the channel's in-memory history is certain to accept any batch."""
+        plan = self._router.histories.plan(route.name)
+        if plan is None or plan.keep is None or self.hub.remote_nodes is not None:
+            return False
+        store = route.history = cast(IEventHistory, plan.store)
+        size = max(BATCH_BYTES_MAX, self.config.limits.frame_bytes_max) + ENTRIES_MAX * len(session.sender.binary)
+        return store.has_room(session.realm.name, route.name, plan.retention, ENTRIES_MAX, size)
+
     def is_elsewhere(self, session: Session, user: str) -> bool:
         """Return whether ``user`` has sessions on other nodes, to which a push must be forwarded."""
         remote_nodes = self.hub.remote_nodes
@@ -214,10 +231,13 @@ class FastPath:
         """Store publications to a durable channel. ``frames`` are their encoded events."""
         publish_batch.publish(self._router, session, route.name, frames, seqs)
 
-    def answer(self, session: Session, seq: int, addressed: int, reached: int) -> None:
-        """Acknowledge a push or, if ``addressed`` is 0, a publication."""
-        fields = {kinds.ADDRESSED: addressed, kinds.REACHED: reached} if addressed else {kinds.REACHED: reached}
-        self.hub.answer(session, seq, fields)
+    def remember(
+        self, session: Session, route: CachedRoute, bodies: tuple[bytes, ...], codecs: bytes
+    ) -> tuple[int, str]:
+        """Add a batch to an in-memory history after ``can_remember``, and return its first offset and its epoch."""
+        assert route.history is not None
+        now_ms = int(self.hub.wall() * 1000)
+        return route.history.keep_all(session.realm.name, route.name, session.sender, bodies, codecs, now_ms)
 
     def ask(
         self,

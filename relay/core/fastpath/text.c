@@ -4,6 +4,10 @@
 
 #include "lane.h"
 
+#ifdef __SSE2__
+#include <emmintrin.h>
+#endif
+
 #define NESTING_MAX 32
 #define ONES 0x0101010101010101u
 #define HIGH_BITS 0x8080808080808080u
@@ -47,6 +51,15 @@ size_t characters(struct span text)
 cursor skip_unescaped(cursor at, cursor end)
 {
     for (;;) {
+#ifdef __SSE2__
+        for (; end - at >= 16; at += 16) { /* as signed bytes, both control characters and non-ASCII are below ' ' */
+            const __m128i bytes = _mm_loadu_si128((const __m128i *)at);
+            const __m128i quote = _mm_cmpeq_epi8(bytes, _mm_set1_epi8('"'));
+            const __m128i escape = _mm_cmpeq_epi8(bytes, _mm_set1_epi8('\\'));
+            if (_mm_movemask_epi8(_mm_or_si128(_mm_or_si128(quote, escape), _mm_cmplt_epi8(bytes, _mm_set1_epi8(' ')))))
+                break;
+        }
+#endif
         for (uint64_t word; end - at >= 8; at += 8) { /* eight ASCII characters at a time */
             memcpy(&word, at, 8);
             const uint64_t control = word - 0x20 * ONES, quote = (word ^ '"' * ONES) - ONES;

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, repeat
 from operator import attrgetter
 from typing import Any, ClassVar, Final
 
@@ -32,7 +32,7 @@ from relay.store.purge_counters import SLOTS, slot
 from relay.store.quota import OVERHEAD_BYTES, READ_BYTES_MAX, StorageQuota
 from relay.wire import kinds
 from relay.wire.binary import FIELD_SECTION_BYTES_MAX, HEADER_BYTES, NAME_BYTES_MAX, encode_frame, join_frame
-from relay.wire.message import Message
+from relay.wire.message import Message, Sender
 
 EPOCH_BYTES: Final = 8
 """Random bytes in an epoch; enough that two logs of a channel never collide by chance."""
@@ -304,6 +304,34 @@ class MemoryHistory:
         else:
             channel.room = channel.slack
             budget.add(realm, -channel.trim(retention, 0, 0, self._age_clock))
+
+    def has_room(self, realm: str, channel: str, retention: Retention, count: int, size: int) -> bool:
+        log = self._realms.get(realm, {}).get(channel)
+        return (
+            log is not None and log.retention is retention
+            and self._quota.bytes + size + count * (log.head_bytes + OVERHEAD_BYTES) <= self._bytes_near
+        )  # fmt: skip
+
+    def keep_all(
+        self, realm: str, channel: str, sender: Sender, bodies: Sequence[bytes], codecs: Sequence[int], at_ms: int
+    ) -> tuple[int, str]:
+        log, count, section = self._realms[realm][channel], len(bodies), sender.binary
+        first, head_bytes = log.last + 1, log.head_bytes + len(section)
+        sizes = [head_bytes + len(body) for body in bodies]
+        log.publications += map(
+            UnencodedPublication, range(first, first + count), repeat(at_ms), sizes, codecs, repeat(0), repeat(section),
+            bodies,
+        )  # fmt: skip
+        log.last += count
+        log.used_ms = at_ms
+        size = sum(sizes)
+        log.bytes += size
+        self._quota.add(realm, size + count * OVERHEAD_BYTES)
+        log.room -= count
+        if log.room < 0 or log.bytes > log.bytes_most:
+            log.room = log.slack
+            self._quota.add(realm, -log.trim(log.retention, 0, 0, self._age_clock))
+        return first, log.epoch
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         channel = self._realms.get(wanted.realm, {}).get(wanted.channel)

@@ -18,15 +18,20 @@ from relay.app import Application, Context, Reply
 from relay.config import ChannelRule, Config, Handlers, Listener
 from relay.config.auth import EVERYTHING
 from relay.config.history import ChannelHistory
+from relay.config.store import Store
 from relay.core import hub
 from relay.core.realm import Registration
 from relay.core.rpc.pending_calls import PendingCall
 from relay.core.sessions import session
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
 from relay.errors import ApplicationError
+from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.listener_context import ListenerContext
 from relay.protocols.websocket import WebSocketAcceptor, frames_of
+from relay.store.age_clock import AgeClock
+from relay.store.memory.history import MemoryHistory
+from relay.store.quota import StorageQuota
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import CLIENT, MASK, request_head
@@ -46,7 +51,7 @@ RULES = (
     ChannelRule(pattern="stamped", timestamp=True),
     ChannelRule(pattern="last", retained=True),
     ChannelRule(pattern="lossy", slow="drop_oldest"),
-    ChannelRule(pattern="kept", history=ChannelHistory(kind="memory")),
+    ChannelRule(pattern="kept", history=ChannelHistory(kind="memory", messages_max=100)),
     ChannelRule(pattern="safe", history=ChannelHistory(kind="durable")),
 )
 COMPILED = (
@@ -119,6 +124,12 @@ class Side:
     def __init__(self, config: Config, compiled: bool) -> None:
         core = self.core = Core(config, ANYTHING)
         self._compiled = compiled
+
+        def now_ms() -> int:
+            return int(core.hub.wall() * 1000)
+
+        self.memory = MemoryHistory(Store(), StorageQuota(1 << 28, 0), now_ms, bytes, AgeClock(now_ms, now_ms))
+        vars(core)["memory"] = self.memory
         if not compiled:
             core.gate.lane = None
         listener = Listener(address="tcp:0", protocols=("relay", "websocket"), name="test")
@@ -183,9 +194,15 @@ class Side:
             },
             "storing": (core.histories.waiting_bytes, [each.in_flight for each in core.router.behind.lines.values()]),
             "stored": [(each.channel, each.frame, each.at_ms, each.offset) for each in core.durable.appended[-100:]],
+            "remembered": self._remembered(),
             "reading": [each.producerState for each in self.transports],
             "ends": [each.ended for each in self.transports],
         }
+
+    def _remembered(self) -> object:
+        results: list[HistoryResult] = []
+        self.memory.read(HistoryQuery("default", "kept", limit=70, backwards=True), results.append)
+        return results, self.memory._quota.bytes
 
 
 def _tokens(limiter: ConnectionRateLimiter | None) -> list[float]:

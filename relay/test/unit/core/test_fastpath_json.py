@@ -107,6 +107,12 @@ class JsonTests(BrowserCase):
             self.assertFalse(self.send_text(text), text)
             self.assertEqual(self.bob.take(), [])
 
+    def test_pongs(self):
+        for extra in (b'"received":2', b'"seq":0,"received":9', b'"received":1,"skipped":1', b'"user":"a"'):
+            self.meet()
+            self.bob.send(*[Message(kinds.PUSH, "m", fields={kinds.USER: "ann"})] * 3)
+            self.assertFalse(self.send_text(b'{"kind":"pong",%b}' % extra))
+
     def test_unusual_message_does_not_stop_the_read(self):
         text = msgspec.structs.replace(PUBLISH, codec=kinds.TEXT)
         self.assertEqual(self.ann.send(text, PUBLISH, text), 1)
@@ -142,6 +148,31 @@ class AcknowledgementTests(BrowserCase):
         self.ann.take()
         self.assertEqual(self.ann.send(*(Message(kinds.PUBLISH, "room", seq=seq) for seq in (1, 2))), 0)
         self.assertEqual([each.kind for each in self.ann.take()], [kinds.EVENT, kinds.REPLY] * 2)
+
+
+class MemoryHistoryTests(BrowserCase):
+    def events(self, count):
+        codecs = kinds.JSON, kinds.TEXT
+        return [Message(kinds.PUBLISH, "kept", b"%d" % n, codecs[n % 2], seq=n % 3) for n in range(count)]
+
+    def test_events_and_replies_have_their_positions(self):
+        for form in ("tcp", "browser"):
+            self.meet(form, form)
+            slow = self.twins.client("json")
+            for each in (self.bob, slow):
+                each.send(asking(kinds.SUBSCRIBE, "kept"))
+            self.ann.send(*self.events(1))  # creates the history
+            self.assertEqual(self.ann.send(*self.events(300)), 0)
+            for each in (self.bob, slow):
+                offsets = [event.get(kinds.OFFSET) for event in each.take() if event.kind == kinds.EVENT]
+                self.assertEqual(offsets, list(range(1, 302)))
+            self.assertEqual([each.get(kinds.OFFSET) for each in self.ann.take()], [n + 2 for n in range(300) if n % 3])
+            self.bob.send(asking(kinds.SUBSCRIBE, "kept", last=2))
+            self.assertEqual([each.body for each in self.bob.take() if each.kind == kinds.EVENT], [b"298", b"299"])
+
+    def test_metadata_is_stored_by_python(self):
+        self.ann.send(*self.events(1))
+        self.assertEqual(self.ann.send(Message(kinds.PUBLISH, "kept", fields={kinds.METADATA: {"a": "b"}})), 1)
 
 
 class RateTests(BrowserCase):
