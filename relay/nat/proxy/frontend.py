@@ -146,13 +146,7 @@ class ProxyFrontend(HttpFactory):
         return self._own
 
     def _visit(self, connection: HttpConnection, head: ParsedHead) -> RouteMatch:
-        client, locality = connection.client, self._locality()
-        address, trusted = client.host, locality.trusts(client.host)
-        if trusted:
-            address = locality.client(address, head.headers).address
-            if address != client.host and not self._admits(address):
-                raise HttpError(*NOT_ADMITTED)
-        asked = headers.asked(head.headers, address, client.secure, trusted)
+        address, asked = client_of(connection, head, self._locality(), self._admits)
         return RouteMatch(head, self.options, self._proxy.routes, address, asked)
 
     def _answer(self, connection: HttpConnection, head: ParsedHead, answer: Response | HttpError) -> HttpExchange:
@@ -163,3 +157,16 @@ class ProxyFrontend(HttpFactory):
 
         self._own = Route("", "", give)
         return HttpExchange(connection, head)
+
+
+def client_of(
+    connection: HttpConnection, head: ParsedHead, locality: ClientAddressResolver, admits: Callable[[str], bool]
+) -> tuple[str, headers.RequestHeaders]:
+    """Return a request's client address and the headers to forward. Raises ``HttpError`` if it is not admitted."""
+    client = connection.client
+    address, trusted = client.host, locality.trusts(client.host)
+    if trusted:
+        address = locality.client(address, head.headers).address
+        if address != client.host and not admits(address):
+            raise HttpError(*NOT_ADMITTED)
+    return address, headers.asked(head.headers, address, client.secure, trusted)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Any, Final, Protocol
 
 from twisted.internet.address import UNIXAddress
 from twisted.internet.defer import Deferred, fail, succeed
@@ -87,23 +88,47 @@ class _Opener:
 
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
         try:
-            transport = StreamTransport(self._tunnel, protocol, client, self._soon)
+            transport = tunnel_transport(self._tunnel, protocol, client, self._soon)
         except Full as error:
             return fail(ConnectionRefusedError(string=str(error)))
         protocol.makeConnection(transport)  # type: ignore[arg-type]  # it has the methods that ``Connector`` requires
         return succeed(protocol)
 
 
-class StreamTransport:
-    """Opens a tunnel stream and adapts it as a Twisted transport for ``protocol``. Raises ``Full``."""
+def tunnel_transport(tunnel: Tunnel, protocol: IProtocol, client: HttpPeer, soon: Soon) -> StreamTransport:
+    """Open a tunnel stream for ``client`` and return it as a transport for ``protocol``. Raises ``Full``."""
+    port, unknown = getattr(client.address, "port", 0), "::" if ":" in client.host else "0.0.0.0"
+    return StreamTransport(lambda sink: tunnel.open(sink, client.host, port, unknown), protocol, soon)
 
-    def __init__(self, tunnel: Tunnel, protocol: IProtocol, client: HttpPeer, soon: Soon) -> None:
+
+class ByteStream(Protocol):
+    """A multiplexed stream with flow control."""
+
+    def write(self, data: bytes) -> object:
+        """Queue ``data`` for sending."""
+
+    def pause(self) -> None:
+        """Stop delivering data."""
+
+    def resume(self) -> None:
+        """Resume delivering data."""
+
+    def close(self) -> None:
+        """Close once all data has been sent."""
+
+    def reset(self, why: str, /) -> None:
+        """Close immediately."""
+
+
+class StreamTransport:
+    """Adapts a stream as a Twisted transport for ``protocol``. ``open_stream`` is given the stream's sink."""
+
+    def __init__(self, open_stream: Callable[[StreamTransport], ByteStream], protocol: IProtocol, soon: Soon) -> None:
         self._protocol: IProtocol | None = protocol
         self._soon = soon
         self._producer: Any = None
         self._full = self._paused = False
-        unknown = "::" if ":" in client.host else "0.0.0.0"
-        self._stream = tunnel.open(self, client.host, getattr(client.address, "port", 0), unknown)
+        self._stream = open_stream(self)
         self.write = self._stream.write
 
     # --- ITransport, IConsumer, IPushProducer -----------------------------------------------------------------------

@@ -18,7 +18,8 @@ from typing import Any, Final
 
 from relay.dialects.registry import OWN_UPGRADES
 from relay.http import client_address
-from relay.http.connection import HEAD_END, HttpConnection, HttpFactory, HttpOptions
+from relay.http.connection import HEAD_END, HttpConnection, HttpFactory, HttpOptions, RequestProcessor
+from relay.http.head import ParsedHead
 from relay.http.message import TAKEN_OVER, Headers, HttpError, HttpPeer, Request, Response
 from relay.http.site import Route, RouteFinder, refusing
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, pass_on
@@ -109,6 +110,21 @@ def _is_admitted(context: ListenerContext, request: Request) -> bool:
     return address == request.client.host or not context.gate.admit(address, context.name)
 
 
+Divert = Callable[[HttpConnection, ParsedHead], RequestProcessor | None]
+"""Returns the processor for a request, or None to leave the request to the listener's routes."""
+
+
+class _DivertingFactory(HttpFactory):
+    """Offers each request to ``divert`` before it is routed."""
+
+    def __init__(self, plain: HttpFactory, divert: Divert) -> None:
+        super().__init__(plain.site, plain.clock, plain.wheel, plain.options, plain.refused)
+        self._divert = divert
+
+    def exchange(self, connection: HttpConnection, head: ParsedHead) -> RequestProcessor:
+        return self._divert(connection, head) or super().exchange(connection, head)
+
+
 class HttpServer:
     """Serves HTTP on one listener. ``site`` routes every request except those for the WebSocket path."""
 
@@ -118,6 +134,10 @@ class HttpServer:
         self._upgrade = Route("", "", self._open_websocket)
         self._factory = HttpFactory(self, listener_context.clock, listener_context.wheel, refused=self._refused)
         self.configure()
+
+    def divert(self, divert: Divert) -> None:
+        """Offer the requests of future connections to ``divert`` first."""
+        self._factory = _DivertingFactory(self._factory, divert)
 
     def configure(self) -> None:
         """Apply the listener's current HTTP settings to all connections."""

@@ -150,13 +150,13 @@ class TargetConnector:
             raise errors.Unavailable(f"{address}: {error}") from None
 
     def _through(self, wanted: str, socket: StreamSocket) -> None:
-        from relay.nat.tunnels.http_ingress import StreamTransport
+        from relay.nat.tunnels.http_ingress import tunnel_transport
 
         name = self._tunnel(wanted)
         if name is None or name.owner[0] != self._network.options.realm or name.wanted.kind == "udp":
             raise errors.NotFound(f"there is no tunnel {wanted!r} for TCP or HTTP")
         client = HttpPeer(None, UNKNOWN_HOST)
-        transport = StreamTransport(name.choose(UNKNOWN_HOST), socket, client, self._soon)
+        transport = tunnel_transport(name.choose(UNKNOWN_HOST), socket, client, self._soon)
         socket.makeConnection(transport)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
     def _soon(self, function: Callable[[], object]) -> None:
