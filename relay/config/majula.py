@@ -41,6 +41,38 @@ class MajulaFiles(Section, frozen=True, kw_only=True):
     ] = 1_073_741_824
 
 
+class MajulaTls(Section, frozen=True, kw_only=True):
+    """TLS for the connections that relay opens. The server's certificate and name are always verified."""
+
+    ca: Annotated[str, Meta(description="PEM file with the trusted certificates; empty: the system's")] = ""
+    certificate: Annotated[str, Meta(description="PEM file with relay's own certificate; empty: none")] = ""
+    key: Annotated[str, Meta(description="PEM file with the key of `certificate`")] = ""
+    server_name: Annotated[
+        str, Meta(description="the name in the certificates of `tls://` peers; empty: each peer's host")
+    ] = ""
+
+
+class MajulaSignalingClient(Section, frozen=True, kw_only=True):
+    """The signaling server through which relay sets up links."""
+
+    url: Annotated[Text, Meta(description="the server's WebSocket, such as `ws://signal.example:8080/ws`")]
+    udp_port: Annotated[
+        int, Meta(ge=1, le=65_535, description="the server's UDP port, which reports public addresses")
+    ] = 8081
+    api_key: Annotated[Secret | None, Meta(description="an `operate` key, if the server is a remote relay")] = None
+    listen: Annotated[
+        Text, Meta(description="`HOST:PORT` of the UDP port that accepts these links; port 0: any")
+    ] = "0.0.0.0:0"
+    peers: Annotated[tuple[NodeId, ...], Meta(description="nodes that relay links to through the server")] = ()
+    heartbeat_s: Annotated[
+        Annotated[float, Meta(ge=2, le=3600)], Meta(description="time between two heartbeats to the server")
+    ] = 30.0
+    reconnect_s: Annotated[
+        PositiveSeconds, Meta(description="time between two attempts to reach the server or a node")
+    ] = 5.0
+    request_s: Annotated[PositiveSeconds, Meta(description="time limit for a node to report its address")] = 30.0
+
+
 class Majula(Section, frozen=True, kw_only=True):
     """Runs relay as a node in a Majula network. See docs/integrations/majula.md."""
 
@@ -49,8 +81,12 @@ class Majula(Section, frozen=True, kw_only=True):
         Secret | None, Meta(description="the token that all linked nodes share; without it there are no links")
     ] = None
     peers: Annotated[
-        tuple[Text, ...], Meta(description="nodes that relay dials: `tcp://HOST:PORT` or `kcp://HOST:PORT`")
+        tuple[Text, ...], Meta(description="nodes that relay dials: `HOST:PORT` after `tcp://`, `tls://` or `kcp://`")
     ] = ()
+    tls: MajulaTls = MajulaTls()
+    signaling: Annotated[
+        MajulaSignalingClient | None, Meta(description="set up links through a signaling server")
+    ] = None
     realm: Annotated[Name, Meta(description="realm that linked nodes share with relay's clients")] = "default"
     permissions: Annotated[Permit, Meta(description="what linked nodes may do in relay")] = Permit(
         publish=ALL, subscribe=ALL, push=ALL, call=ALL, register=ALL
@@ -63,7 +99,12 @@ class Majula(Section, frozen=True, kw_only=True):
     ] = ()
     forwards: Annotated[tuple[MajulaForward, ...], Meta(description="tunnels from relay to linked nodes")] = ()
     files: Annotated[MajulaFiles | None, Meta(description="let linked nodes download and upload files")] = None
-    started_max: Annotated[Positive, Meta(description="tunnels that the API may open, or register")] = 64
+    started_max: Annotated[
+        Positive, Meta(description="tunnels that the API may open; separately, its maps, joined groups and links")
+    ] = 64
+    learner_bytes_max: Annotated[
+        Positive, Meta(description="memory for the keys of each Raft group that relay has joined as a learner")
+    ] = 67_108_864
     streams_max: Annotated[Positive, Meta(description="tunnel connections and file transfers at a time")] = 256
     stream_window_bytes: Annotated[
         Positive,

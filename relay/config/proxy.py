@@ -35,7 +35,10 @@ class Route(Section, frozen=True, kw_only=True):
 class Backend(Section, frozen=True, kw_only=True):
     """A server that answers requests."""
 
-    address: Annotated[Text, Meta(description="`HOST:PORT`, `unix:/PATH`, `tunnel:NAME` or `procedure:NAME`")]
+    address: Annotated[
+        Text,
+        Meta(description="`HOST:PORT`, `unix:/PATH`, `tunnel:NAME`, `procedure:NAME` or `majula://NODE/HOST:PORT`"),
+    ]
     weight: Annotated[
         int, Meta(ge=1, le=WEIGHT_MAX, description="its share of the requests; `round_robin` ignores it")
     ] = 1

@@ -178,6 +178,8 @@ class ListenersService(NodeService, MultiService):
             config.limits, config.timing, config.slow, root, gate.addresses, self._given, self._answers,
             demuxes=direct.demuxes, turn=lambda: direct.turn,
         )  # fmt: skip
+        if self._majula is not None:
+            self._majula.serve_maps(service.listener_context)
         if ADMIN in listener.protocols:
             service.listener_context.pages = self._admin_server(service.listener_context)
         if PROXY in listener.protocols:

@@ -31,16 +31,24 @@ def imported(old: ForeignConfig) -> Json:
         port = old.take(f"majula_servers.{each}.port", 0)
         listeners.append({"name": f"api-{port}", "address": f"tcp:{port}", "protocols": ["majula", "http"]})
     old.notes.append(f"majula_servers: {KEY_NOTE}")
-    old.notes.append("majula_servers: pages of other origins need `websocket.origins`; /frp needs the role admin")
+    old.notes.append("majula_servers: other origins need `websocket.origins`; /frp and /map need the role admin")
     old.notes.append("channels: linked nodes reach only the addresses and files of `majula.targets` and `majula.files`")
-    old.drop("signaling_server", "relay asks no signaling server for links; it dials `majula.peers`")
-    old.drop("raft", "groups are keys of relay's cluster, which needs a section `cluster`; their data is not imported")
+    if old.take("signaling_server.enabled", False):
+        options["signaling"] = {
+            "url": old.take("signaling_server.url", ""), "udp_port": old.take("signaling_server.udp_port", 8081),
+            "reconnect_s": old.seconds("signaling_server.reconnect_interval", "5s"),
+            "heartbeat_s": min(max(old.seconds("signaling_server.heartbeat_interval", "30s"), 2), 3600),
+        }  # fmt: skip
+        old.notes.append("signaling_server: these links use a random UDP port on all interfaces (`signaling.listen`)")
+    old.drop("signaling_server")
+    old.drop("raft", "relay cannot vote in these groups; join them as a learner, or keep its own keys in a `cluster`")
     return {"listeners": listeners, "majula": {"node": node, "token": token, **options}, **KEYED}
 
 
 def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
     """Convert Majula's channels to listeners and to options for the ``majula`` section."""
     listeners, peers, fragments, silences = [], [], [], []
+    tls: Json = {}
     for each in old.parts("channels"):
         key = f"channels.{each}"
         kind, over = old.take(f"{key}.type", ""), "kcp" if old.take(f"{key}.protocol", "") == "kcp" else "tcp"
@@ -50,8 +58,13 @@ def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
             listeners.append(_listener(old, key, over))
         elif kind == "client":
             host, port = _place(old, f"{key}.remote_addr")
-            peers.append(f"{over}://{host or '127.0.0.1'}:{port}")
-            old.drop(f"{key}.tcp.tls", "relay dials without TLS; have the other node dial a listener with `tls`")
+            files = _tls(old, key, over)
+            peers.append(f"{'tls' if files else over}://{host or '127.0.0.1'}:{port}")
+            if files:
+                tls = tls or files
+                old.notes.append(f"{key}.tcp.tls: relay verifies the other node's certificate; set `majula.tls.ca`")
+                if files != tls:
+                    old.notes.append(f"{key}.tcp.tls: relay presents the first channel's certificate to all nodes")
         else:
             raise ConfigError(f"{key}.type: expected server or client")
         old.drop(f"{key}.peer_id")
@@ -61,7 +74,13 @@ def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
         "peers": peers, "fragment_bytes": min(max(min(fragments, default=4096), 64), 65_536),
         "idle_timeout_s": min(max(*silences, 3) if silences else 10, 3600),
     }  # fmt: skip
-    return listeners, options
+    return listeners, options | {"tls": tls} if tls else options
+
+
+def _tls(old: ForeignConfig, key: str, over: str) -> Json:
+    """Return a channel's certificate and key. As in Majula, a channel that lacks either does not use TLS."""
+    files = {"certificate": old.take(f"{key}.tcp.tls.cert_file", ""), "key": old.take(f"{key}.tcp.tls.key_file", "")}
+    return files if over == "tcp" and all(files.values()) else {}
 
 
 def _listener(old: ForeignConfig, key: str, over: str) -> Json:
@@ -69,9 +88,8 @@ def _listener(old: ForeignConfig, key: str, over: str) -> Json:
     found: Json = {"address": _stream(host, port), "protocols": ["majula"]}
     if over == "kcp":
         found |= {"address": f"udp:{host or '0.0.0.0'}:{port}", "transport": "kcp", "kcp": dict(KCP)}
-    elif old.parts(f"{key}.tcp.tls"):
-        files = {"certificate": "cert_file", "key": "key_file"}
-        found["tls"] = {name: old.take(f"{key}.tcp.tls.{each}", "") for name, each in files.items()}
+    elif files := _tls(old, key, over):
+        found["tls"] = files
     allowed = [_network(f"{key}.{over}.ip_whitelist", each) for each in old.texts(f"{key}.{over}.ip_whitelist")]
     return found | {"allow": allowed} if allowed else found
 

@@ -16,7 +16,7 @@ import msgspec
 from relay.config import Config
 from relay.config.auth import Jwt
 from relay.config.listener import Http
-from relay.config.majula import MajulaFiles
+from relay.config.majula import MajulaFiles, MajulaTls
 from relay.config.node import Log
 from relay.config.proxy import Acme
 from relay.config.registry import OutsideService, Registry
@@ -27,7 +27,7 @@ from relay.errors import ConfigError
 READ: Final[dict[type, tuple[str, ...]]] = {
     Tls: ("certificate", "key", "client_ca", "directory"), Jwt: ("public_key_file",), SecretRef: ("file",),
     Registry: ("ca",), OutsideService: ("ca",),
-    Acme: ("webroot",), Http: ("files",),
+    Acme: ("webroot",), Http: ("files",), MajulaTls: ("ca", "certificate", "key"),
 }  # fmt: skip
 """The settings that name input files, which must exist."""
 MADE: Final[dict[type, tuple[str, ...]]] = {Config: ("data",), Log: ("file",), MajulaFiles: ("folder",)}

@@ -31,6 +31,12 @@ class Services(msgspec.Struct):
     functions: dict[str, str] | None = None
 
 
+class RaftGroups(msgspec.Struct):
+    """The ``Data`` of an announcement of the Raft groups in which a node votes."""
+
+    raft_groups: list[str] | None = None
+
+
 class Advertisements:
     """Tracks what the node ``me`` has announced, and decides which announcements are due."""
 

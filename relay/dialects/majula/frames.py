@@ -45,8 +45,10 @@ DATA: Final = 15
 ACK: Final = 16
 CLOSE: Final = 17
 RESEND: Final = 18
-FLOODED: Final = frozenset((TOPIC_INIT, TOPIC_EXIT, TOPICS, SERVICES, 19, 20, 22))
-"""The message types that are flooded to all nodes. The last three belong to Raft, and relay only forwards them."""
+RAFT_GROUPS: Final = 22
+RAFT: Final = 23
+FLOODED: Final = frozenset((TOPIC_INIT, TOPIC_EXIT, TOPICS, SERVICES, 19, 20, RAFT_GROUPS))
+"""The message types that are flooded to all nodes. 19 and 20 belong to Raft, and relay only forwards them."""
 
 NodeId = Annotated[str, msgspec.Meta(max_length=NODE_CHARACTERS_MAX)]
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]

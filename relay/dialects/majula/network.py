@@ -3,7 +3,7 @@
     link ─▶ receive ─┬─ heartbeat, cost ─▶ Neighbours, Routes
                      ├─ flooded ─▶ the other links, and the source's RemoteNodeProtocol
                      ├─ for another node ─▶ the next hop
-                     └─ for this node ─▶ Streams, or the source's RemoteNodeProtocol ─▶ the core
+                     └─ for this node ─▶ Streams, a Replica, or the source's RemoteNodeProtocol ─▶ the core
 
 Messages never wait for a route. Without one, a call fails immediately and any other message is dropped.
 """
@@ -20,6 +20,7 @@ from relay.dialects.majula import frames
 from relay.dialects.majula.advertisements import Advertisements
 from relay.dialects.majula.builtin_functions import rfc3339
 from relay.dialects.majula.frames import Frame
+from relay.dialects.majula.learner import RaftMessage, Replica
 from relay.dialects.majula.neighbours import SETTLE_S, DuplicateFilter, Neighbours
 from relay.dialects.majula.remote_node import RemoteNodeProtocol
 from relay.dialects.majula.routes import LinkSet, Routes
@@ -63,6 +64,7 @@ class Network:
     Attributes:
         identity: The identity of the links' sessions.
         members: The session that represents each remote node, by node ID.
+        replicas: The Raft groups that this node follows as a learner, by name.
         invoke_ids: Generates the IDs of this node's calls.
     """
 
@@ -71,6 +73,7 @@ class Network:
         self.home = home
         self.identity = identity
         self.members: dict[str, RemoteNodeProtocol] = {}
+        self.replicas: dict[str, Replica] = {}
         self.neighbours = Neighbours(options)
         self.routes = Routes(options.node, options.idle_timeout_s, options.links_max)
         self.seen = DuplicateFilter(COPIES_S, options.seen_max)
@@ -210,8 +213,17 @@ class Network:
         member = self._member(frame.source)
         if member is not None and not member.ended:
             member.came_by, member.heard_s = link.peer, self.home.now()
-            if not self.streams.receive(frame):
+            if frame.type == frames.RAFT:
+                self._learn(frame)
+            elif not self.streams.receive(frame):
                 member.hear(frame)
+
+    def _learn(self, frame: Frame) -> None:
+        message = frames.inside(frame, RaftMessage)
+        replica = self.replicas.get(message.group)
+        response = None if replica is None else replica.receive(frame.source, message)
+        if response is not None:
+            self.send(frame.source, frames.carrying(frames.RAFT, response))
 
     def _member(self, node: str) -> RemoteNodeProtocol | None:
         member = self.members.get(node)

@@ -24,7 +24,7 @@ from relay import errors
 from relay.dialects.base import DialectScheduler, SharedEncoding
 from relay.dialects.length_prefixed import ANSWERS, LengthPrefixedProtocol, error_text, hello
 from relay.dialects.majula import frames, names
-from relay.dialects.majula.advertisements import Services, Topics
+from relay.dialects.majula.advertisements import RaftGroups, Services, Topics
 from relay.dialects.majula.builtin_functions import ALL_FUNCTIONS, OWN, listed
 from relay.dialects.majula.frames import Frame
 from relay.dialects.payloads import checked, is_json
@@ -93,6 +93,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         came_by: The neighbour that delivered the node's last message.
         heard_s: When that message arrived.
         routed: Whether the node has ever had a route.
+        groups: The Raft groups in which the node votes.
     """
 
     name = MAJULA
@@ -104,6 +105,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         self.heard_s = network.home.now()
         self.routed = False
         self.ended = False
+        self.groups: Collection[str] = ()
         self._network = network
         self._to_core: Callable[[Message], None]
         self._channels: set[str] = set()
@@ -152,6 +154,9 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
                 self._subscribe(self._channels - {names.channel_of(frame.data)})
             case frames.TOPICS:
                 self._subscribe({names.channel_of(each) for each in frames.inside(frame, Topics).topics or ()})
+            case frames.RAFT_GROUPS:
+                groups = frames.inside(frame, RaftGroups).raft_groups or []
+                self.groups = set(groups[: self._network.options.topics_max])
             case frames.SERVICES:
                 functions = (frames.inside(frame, Services).functions or {}).items()
                 offered = {names.procedure_of(by, each) for each, by in functions if by not in EVERY_NODES}

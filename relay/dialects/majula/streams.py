@@ -271,8 +271,8 @@ class Streams:
         self.lingering = 0
         self._network = network
         self._random_bytes = random_bytes
-        self._asking: dict[tuple[str, int], Stub] = {}
-        """Stubs that are waiting for the remote stub's ID, by node and InvokeId."""
+        self._asking: dict[tuple[str, int], tuple[Stub, Callable[[Stub], None] | None]] = {}
+        """Stubs that are waiting for the remote stub's ID, with their callbacks, by node and InvokeId."""
 
     def accept(self, node: str, peer: str, end: StreamEndpoint) -> Stub:
         """Create the local stub for a stream that ``node`` opened. Raises ``Full`` at the stream limit.
@@ -290,10 +290,20 @@ class Streams:
         stub = self.stubs[id_] = Stub(self._network, id_, node, peer, end)
         return stub
 
-    def connect(self, node: str, function: str, params: Mapping[str, str], end: StreamEndpoint) -> Stub:
-        """Open a stream by calling ``function`` on ``node``. The stub is writable at once. Raises ``Full``."""
+    def connect(
+        self,
+        node: str,
+        function: str,
+        params: Mapping[str, str],
+        end: StreamEndpoint,
+        on_open: Callable[[Stub], None] | None = None,
+    ) -> Stub:
+        """Open a stream by calling ``function`` on ``node``. Raises ``Full``.
+
+        The stub is writable at once. ``on_open`` is called when the node has accepted the stream.
+        """
         stub, invoke_id = self.accept(node, "", end), next(self._network.invoke_ids)
-        self._asking[node, invoke_id] = stub
+        self._asking[node, invoke_id] = stub, on_open
         request = Request(function, msgspec.Raw(msgspec.json.encode({**params, "stub_id": stub.id})))
         if not self._network.send(node, frames.carrying(frames.REQUEST, request, INIT, invoke_id)):
             stub.reset(f"there is no route to {node}")
@@ -333,14 +343,16 @@ class Streams:
     def forget(self, stub: Stub) -> None:
         """Remove a closed stub."""
         del self.stubs[stub.id]
-        self._asking = {key: each for key, each in self._asking.items() if each is not stub}
+        self._asking = {key: each for key, each in self._asking.items() if each[0] is not stub}
 
     def _opened(self, frame: Frame) -> None:
         response = frames.inside(frame, Response)
         opened = _Opened() if response.result == NULL else parameters(bytes(response.result), _Opened)
-        stub = self._asking.pop((frame.source, frame.invoke_id))
+        stub, on_open = self._asking.pop((frame.source, frame.invoke_id))
         stub.peer = opened.peer_stub_id
         if stub.peer:
+            if on_open is not None:
+                on_open(stub)
             stub.pump()
         else:
             stub.reset(f"{stub.node} refuses: {response.error or opened.error!r}")

@@ -18,6 +18,7 @@ from relay.http.message import HttpPeer
 UNIX: Final = "unix:"
 TUNNEL: Final = "tunnel:"
 PROCEDURE: Final = "procedure:"
+MAJULA_NODE: Final = "majula://"
 
 
 class Connector(Protocol):

@@ -11,7 +11,7 @@ from relay.config.addresses import host_and_port
 from relay.config.proxy import Outside, Pool, Proxy, Route, Table
 from relay.errors import BadName
 from relay.nat.proxy.child_process import found
-from relay.nat.proxy.connectors import PROCEDURE, TUNNEL, UNIX
+from relay.nat.proxy.connectors import MAJULA_NODE, PROCEDURE, TUNNEL, UNIX
 from relay.wire.names import check_name
 
 HOST_LETTERS_MAX: Final = 253
@@ -34,7 +34,7 @@ def of_section(options: Proxy) -> Iterator[str]:
         if outside != Outside():
             yield "outside: has no effect with the driver builtin"
         return
-    if outside.listen.startswith((UNIX, TUNNEL, PROCEDURE)) or of_address(outside.listen):
+    if outside.listen.startswith((UNIX, TUNNEL, PROCEDURE, MAJULA_NODE)) or of_address(outside.listen):
         yield f"outside.listen: expected HOST:PORT, such as 0.0.0.0:80, got {outside.listen!r}"
     if found(outside.program or options.driver) is None:
         yield f"outside.program: there is no program {outside.program or options.driver}; install it, or name its file"
@@ -104,10 +104,19 @@ def of_address(address: str) -> str:
         except BadName as error:
             return str(error)
         return "procedures that begin with $ are reserved for the node" if rest.startswith("$") else ""
+    if address.startswith(MAJULA_NODE):
+        node, _, server = address.removeprefix(MAJULA_NODE).rpartition("/")
+        valid = node and node.isprintable() and is_server(server)
+        return "" if valid else f"expected {MAJULA_NODE}NODE/HOST:PORT, got {address[:80]!r}"
+    if not is_server(address):
+        return f"expected HOST:PORT, unix:/PATH, tunnel:NAME or procedure:NAME, got {address[:80]!r}"
+    return ""
+
+
+def is_server(address: str) -> bool:
+    """Return whether ``address`` is a valid ``HOST:PORT``."""
     try:
         host, _ = host_and_port(address)
     except ValueError:
-        host = ""
-    if address != address.strip() or len(host) > HOST_LETTERS_MAX or not _SERVER.fullmatch(host):
-        return f"expected HOST:PORT, unix:/PATH, tunnel:NAME or procedure:NAME, got {address[:80]!r}"
-    return ""
+        return False
+    return address == address.strip() and len(host) <= HOST_LETTERS_MAX and bool(_SERVER.fullmatch(host))

@@ -23,7 +23,7 @@ from relay.config import proxy as config
 from relay.config.addresses import host_and_port
 from relay.nat.proxy import child_process
 from relay.nat.proxy.acme import CHALLENGES
-from relay.nat.proxy.connectors import PROCEDURE, TUNNEL, UNIX
+from relay.nat.proxy.connectors import MAJULA_NODE, PROCEDURE, TUNNEL, UNIX
 from relay.nat.proxy.proxy import Proxy
 from relay.nat.proxy.routes import patterns_of, rank_of
 from relay.nat.proxy.validation import place_of
@@ -258,7 +258,7 @@ class ExternalProxyDriver:
 
 def _is_plain(address: str) -> bool:
     """Return whether ``address`` is a Unix socket or an IP address, which the external proxy can connect to itself."""
-    if address.startswith((UNIX, TUNNEL, PROCEDURE)):
+    if address.startswith((UNIX, TUNNEL, PROCEDURE, MAJULA_NODE)):
         return address.startswith(UNIX)
     host = host_and_port(address)[0]
     return isIPAddress(host) or isIPv6Address(host)

@@ -9,13 +9,18 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
+from OpenSSL import SSL, crypto
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
+from relay.client.options import TlsFiles
 from relay.client.protocol.reconnect import Address, parse
 from relay.client.runtime import Runtime, Task, Transport
+from relay.client.tx import tls_options
+from relay.config.majula import MajulaTls
 from relay.dialects.base import DialectProtocol
 from relay.dialects.majula.link import MajulaLinkProtocol
+from relay.errors import ConfigError
 from relay.protocols.listener_context import ListenerContext, PendingConnection
 from relay.protocols.peer import Peer
 from relay.protocols.stream import DialectStreamProtocol
@@ -25,6 +30,16 @@ REDIAL_S_MIN: Final = 0.1
 """The first reconnect delay. It doubles after each failure, up to ``majula.idle_timeout_s``."""
 KCP: Final = (("cipher", "null"), ("error_correction", "10/3"))
 """The KCP options that Majula's nodes use."""
+
+
+def client_tls(options: MajulaTls, host: str) -> Any:
+    """Create TLS options that verify ``host``. Raises ``ConfigError`` if a file is unusable."""
+    try:
+        return tls_options(TlsFiles(ca=options.ca, certificate=options.certificate, key=options.key), host)
+    except OSError as error:
+        raise ConfigError(f"majula.tls: {error.filename}: {error.strerror}") from None
+    except (SSL.Error, crypto.Error, ValueError) as error:
+        raise ConfigError(f"majula.tls: cannot use the PEM files for the host {host!r}: {error}") from None
 
 
 class NullTransport:
@@ -107,11 +122,14 @@ class _Outside(NullTransport):
 class PeerDialer:
     """Keeps a link to one Majula peer open, reconnecting with backoff.
 
-    It connects over TCP or KCP by using the relay client's ``Runtime``, and implements the callbacks that ``Runtime``
-    expects.
+    It connects over TCP, TLS or KCP by using the relay client's ``Runtime``, and implements the callbacks that
+    ``Runtime`` expects. Without ``redials``, it stops when its first attempt fails or its link is lost.
     """
 
-    def __init__(self, listener_context: ListenerContext, runtime: Runtime, peer: str, timeout_s: float) -> None:
+    def __init__(
+        self, listener_context: ListenerContext, runtime: Runtime, peer: str, timeout_s: float, redials: bool = True
+    ) -> None:
+        self._redials = redials
         self._listener_context = listener_context
         self._runtime = runtime
         self._address = replace(parse(peer), kcp=KCP)
@@ -120,7 +138,7 @@ class PeerDialer:
         self._timer: Task | None = None
         self._attempt: Task | None = None
         self._open: tuple[MajulaLinkProtocol, _Outside] | None = None
-        self._stopped = False
+        self.stopped = False
 
     def dial(self) -> None:
         """Start a connection attempt that times out after ``timeout_s``."""
@@ -130,7 +148,7 @@ class PeerDialer:
 
     def stop(self) -> None:
         """Stop dialling. An open link is left for the core to close."""
-        self._stopped = True
+        self.stopped = True
         self._cancel()
         if self._open is None and self._attempt is not None:
             self._attempt.cancel()
@@ -169,7 +187,11 @@ class PeerDialer:
             reason = str(link.failed or reason)
             if link.heard:
                 self._backoff.reset()
-        if not self._stopped:
+        if not self.stopped and not self._redials:
+            self._listener_context.warn(str(self._address), f"no link to {self._address}: {reason}")
+            self.stopped = True
+            self._cancel()
+        elif not self.stopped:
             self._listener_context.warn(str(self._address), f"no link to {self._address}, dialling again: {reason}")
             self._after(self._backoff.next_s(), self.dial)
 

@@ -53,7 +53,7 @@ class InboundStreams:
         self.keep(self._answer(node, function, params, answer), function)
 
     def keep(self, work: Coroutine[Any, Any, None], function: str) -> None:
-        """Start ``work`` and track it in ``running`` until it finishes."""
+        """Start ``work`` and track it in ``running`` until it finishes. ``function`` names it in the log."""
         running = Deferred.fromCoroutine(work)
         self.running.add(running)
         running.addErrback(lambda failure: log.failure("majula: {function} failed", failure, function=function))

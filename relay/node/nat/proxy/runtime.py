@@ -22,7 +22,7 @@ from relay.http.connection import HttpConnection, HttpOptions
 from relay.http.message import HttpPeer
 from relay.nat.proxy import validation as tables
 from relay.nat.proxy.acme import AcmeRunner
-from relay.nat.proxy.connectors import PROCEDURE, UNIX, Connector, SocketConnector
+from relay.nat.proxy.connectors import MAJULA_NODE, PROCEDURE, UNIX, Connector, SocketConnector
 from relay.nat.proxy.drivers.base import ExternalProxyDriver
 from relay.nat.proxy.drivers.haproxy import HAProxy
 from relay.nat.proxy.drivers.nginx import Nginx
@@ -130,6 +130,9 @@ class ProxyRuntime:
     def check(self, table: Table) -> None:
         """Raise ``Conflict`` if the routing table is invalid."""
         found = list(tables.problems(table, self.proxy.options))
+        if not self._node.config.majula.token:
+            addresses = (each.address for pool in table.pools for each in pool.backends)
+            found += [f"{each}: links need majula.token" for each in addresses if each.startswith(MAJULA_NODE)]
         if not found and self.driver is not None:
             found = list(self.driver.problems(table))
         if found:
@@ -191,6 +194,11 @@ class ProxyRuntime:
 
     def _opener(self, address: str) -> Connector:
         reactor = self._node.reactor
+        if address.startswith(MAJULA_NODE):
+            from relay.node.compat.majula.service import MajulaService
+
+            node, _, server = address.removeprefix(MAJULA_NODE).rpartition("/")
+            return self._node[MajulaService].connector(node, server)
         if not address.startswith(PROCEDURE):
             return SocketConnector(reactor, address)
         name = address.removeprefix(PROCEDURE)

@@ -119,7 +119,8 @@ class Requests(WebCase):
             ("pub", b" " * 4097, 413, "4096"), ("pub/a%00", None, 400, "control character"),
             ("h/majula:n1", None, 400, "linked nodes"), ("h/init", None, 400, "own functions"),
             ("h/root", None, 401, "needs a password"), ("sub?topic=" + "x" * 256, None, 400, "at most 255"),
-            ("ws/a", None, 426, "WebSocket"), ("map/list", None, 501, "docs/integrations/reverse-proxy.md"),
+            ("ws/a", None, 426, "WebSocket"), ("map/list", None, 403, "role admin"),
+            ("join_raft_learner?api_key=operate", None, 501, "majula.token"),
             ("raft/get?api_key=operate", None, 501, "cluster section"), ("elect/join", None, 403, "role operate"),
         ):  # fmt: skip
             found = self.ask(f"/majula/{target}", body)

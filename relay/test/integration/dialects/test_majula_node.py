@@ -15,22 +15,31 @@ from typing import Any
 from twisted.internet import reactor
 from twisted.internet.endpoints import TCP4ClientEndpoint, connectProtocol
 from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.ssl import DefaultOpenSSLContextFactory
 from twisted.internet.task import deferLater
+from twisted.logger import capturedLogs, formatEvent
+from twisted.protocols.tls import TLSMemoryBIOFactory
 from twisted.protocols.wire import Echo
 from twisted.trial.unittest import TestCase
 
+from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
 from relay.config import Config, Kcp, Listener, Timing
 from relay.config.api import Api
-from relay.config.majula import Majula, MajulaFiles, MajulaForward, MajulaTarget
+from relay.config.majula import Majula, MajulaFiles, MajulaForward, MajulaSignalingClient, MajulaTarget, MajulaTls
+from relay.config.proxy import Backend, Pool, Proxy, Route
+from relay.config.tls import Tls
 from relay.dialects.majula import frames
 from relay.dialects.majula.frames import Frame
+from relay.errors import ConfigError, Refused
 from relay.node.assembly import service_classes
 from relay.node.compat.majula.service import MajulaService
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
+from relay.test.support.fixtures.listener import MASK, request_head
 from relay.test.support.fixtures.majula import TOKEN
 from relay.test.support.fixtures.tunnel import WAIT_S, Reader, Scene, TunnelNode, Writer, saying, scene, until
+from relay.wire import websocket
 
 REACTOR: Any = reactor
 
@@ -49,17 +58,19 @@ class Visitor(Protocol):
         self.over = True
 
 
-class ThreeNodes(TestCase):
-    """In this process: ``b`` dials ``a`` by KCP, and ``c`` dials it by TCP."""
+class InProcess(TestCase):
+    """Runs linked nodes in this process."""
 
     timeout = 4 * WAIT_S
 
-    def start(self, name: str, *listeners: Listener, **options: Any) -> NodeServices:
+    def start(self, name: str, *listeners: Listener, proxy: Proxy | None = None, **options: Any) -> NodeServices:
         """A node, whose seconds pass only in ``until``."""
         majula = Majula(node=name, token=TOKEN, idle_timeout_s=3600, call_timeout_s=3600, **options)
         timing = Timing(drain_s=0, unready_s=0, close_timeout_s=0.2, handshake_timeout_s=600)
         api = Api(this_machine="admin")
-        config = Config(data=self.mktemp(), listeners=listeners, majula=majula, timing=timing, api=api)
+        config = Config(
+            data=self.mktemp(), listeners=listeners, majula=majula, timing=timing, api=api, proxy=proxy or Proxy()
+        )
         node = NodeServices(config, REACTOR, service_classes(config))
         self.addCleanup(node.stopService)
         self.addCleanup(node.drain)
@@ -75,6 +86,173 @@ class ThreeNodes(TestCase):
             await deferLater(REACTOR, 0.02)
             for each in ticking:
                 each[MajulaService].tick(0)
+
+    async def linked(self, one: NodeServices, other: NodeServices) -> None:
+        """Wait until the two nodes are neighbours."""
+        first, second = (each[MajulaService].network for each in (one, other))
+        pairs = ((first, second), (second, first))
+        await self.until(lambda: all(far.options.node in near.neighbours.newest for near, far in pairs), one, other)
+
+    async def get(self, port: int, target: str) -> tuple[int, str]:
+        """Return the status and body of an HTTP response."""
+        visitor: Any = await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", port), Visitor())
+        visitor.transport.write(f"GET {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
+        await self.until(lambda: visitor.over)
+        return int(visitor.got[9:12]), visitor.got.partition(b"\r\n\r\n")[2].decode()
+
+    def certificate(self) -> tuple[str, str]:
+        """Create a certificate for 127.0.0.1 and its key."""
+        folder = Path(self.mktemp())
+        folder.mkdir()
+        return make_certificate(str(folder))
+
+
+def listener(port: int, *protocols: str, **options: Any) -> Listener:
+    """Return a listener on the loopback interface."""
+    return Listener(address=f"tcp:{port}:interface=127.0.0.1", protocols=protocols, **options)
+
+
+class Page(Protocol):
+    """Answers a request with the server's name, the target and the ``Host`` header."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def dataReceived(self, data: bytes) -> None:
+        words = data.decode().split()
+        body = f"{self._name} {words[1]} {words[4]}".encode()
+        head = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(body)
+        self.transport.write(head + body)
+        self.transport.loseConnection()
+
+
+class DynamicProxy(InProcess):
+    """``b`` forwards HTTP requests to servers behind ``c``."""
+
+    def serve(self, name: str, tls: Any = None) -> str:
+        factory = Factory.forProtocol(lambda: Page(name))
+        port = REACTOR.listenTCP(0, TLSMemoryBIOFactory(tls, False, factory) if tls else factory, interface="127.0.0.1")
+        self.addCleanup(port.stopListening)
+        return f"127.0.0.1:{port.getHost().port}"
+
+    async def link(self, servers: list[str], *protocols: str, **options: Any) -> NodeServices:
+        link, self.web = free_port(), free_port()
+        c = self.start("c", listener(link, "majula"), targets=tuple(MajulaTarget(address=each) for each in servers))
+        b = self.start("b", listener(self.web, *protocols), peers=(f"tcp://127.0.0.1:{link}",), **options)
+        await self.linked(b, c)
+        return b
+
+    async def map(self, action: str, url: str, node: str = "c") -> tuple[int, Any]:
+        status, body = await self.get(self.web, f"/majula/map/{action}?remote_node={node}&url={url}")
+        return status, json.loads(body)
+
+    async def test_longest_path_and_most_conditions_win(self) -> None:
+        one, two = self.serve("one"), self.serve("two")
+        await self.link([one, two], "majula", "http")
+        self.assertEqual(await self.map("list", ""), (200, None))
+        for url in (f"http://{one}/app", f"http://{two}/app&v=2&user=~root", f"http://{two}/app/new/"):
+            self.assertEqual(await self.map("start", url), (200, {"ok": True, "local": ""}))
+        for target, name, server in (
+            ("/app", "one", one), ("/app/x?v=1", "one", one), ("/app/x?v=2", "two", two), ("/app/new", "two", two),
+            ("/app?v=2&user=root", "one", one),
+        ):  # fmt: skip
+            self.assertEqual(await self.get(self.web, target), (200, f"{name} {target} {server}"))
+        for target in ("/apple", "/app/../secret", "/app/%2e%2e/secret"):
+            self.assertIn((await self.get(self.web, target))[0], (400, 404), target)
+        listed = {"schema": "http", "host_addr": two, "mapped_addr": "/app", "args": {"v": "2", "user": "~root"}}
+        self.assertIn(listed, (await self.map("list", ""))[1])
+        self.assertEqual(await self.map("stop", f"http://{one}/app"), (200, {"ok": True}))
+        self.assertEqual(await self.map("stop", f"http://{one}/app"), (400, {"error": "proxy not found"}))
+        self.assertEqual((await self.get(self.web, "/app"))[0], 404)
+
+    async def test_sdk_starts_and_stops_map(self) -> None:
+        server = self.serve("one")
+        b = await self.link([server], "majula", "http")
+        sdk: Any = await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", self.web), Visitor())
+        sdk.transport.write(request_head("/majula/ws/ann", "", {"Host": "localhost"}))
+        await self.until(lambda: b" 101 " in sdk.got)
+        maps = b[MajulaService].make_maps()
+        args = {"mapped_path": "/app", "remote_node": "c", "remote_url": f"http://{server}"}
+        for extra in ("null", '{"v": "2"}'):
+            for method, status in (("REGISTER_NGINX_FRP_AND_RUN", 200), ("UNREGISTER_NGINX_FRP", 404)):
+                package = json.dumps({"method": method, "args": args | {"extra_args": extra}}).encode()
+                sdk.transport.write(websocket.client_frame(websocket.TEXT, package, MASK))
+                await self.until(lambda status=status: bool(maps.execute("list", {})) == (status == 200))
+                self.assertEqual((await self.get(self.web, "/app?v=2"))[0], status)
+        sdk.transport.loseConnection()
+        await self.until(lambda: sdk.over)
+
+    async def test_errors(self) -> None:
+        """An unreachable backend gives 502, and a map of the root leaves the API usable."""
+        server = self.serve("unlisted")
+        await self.link([], "majula", "http", started_max=1)
+        for node in ("c", "nobody"):
+            await self.map("start", f"http://{server}", node)
+            self.assertEqual((await self.get(self.web, "/x"))[0], 502)
+        for url, words in (
+            (f"ftp://{server}/", "unsupported scheme"), (f"http://{server}/majula/x", "belong to the API"),
+            ("http://a%20b/", "not a host name"), ("http://127.0.0.1:x/", "invalid url"),
+            (f"http://{server}/a/../b", "expected a path"), (f"http://{server}/second", "majula.started_max"),
+        ):  # fmt: skip
+            self.assertIn(words, (await self.map("start", url))[1]["error"])
+
+    async def test_https_backend_is_verified(self) -> None:
+        trusted, unknown = self.certificate(), self.certificate()
+        good, bad = (self.serve("secure", DefaultOpenSSLContextFactory(*each[::-1])) for each in (trusted, unknown))
+        await self.link([good, bad], "majula", "http", tls=MajulaTls(ca=trusted[0]))
+        await self.map("start", f"https://{good}/good")
+        await self.map("start", f"https://{bad}/bad")
+        self.assertEqual(await self.get(self.web, "/good"), (200, f"secure /good {good}"))
+        self.assertEqual((await self.get(self.web, "/bad"))[0], 502)
+
+    async def test_pool_skips_backend_of_unreachable_node(self) -> None:
+        server = self.serve("one")
+        backends = tuple(Backend(address=f"majula://{node}/{server}") for node in ("c", "nobody"))
+        proxy = Proxy(routes=(Route(pool="p"),), pools=(Pool(name="p", backends=backends),))
+        await self.link([server], "proxy", proxy=proxy)
+        for _ in backends:
+            self.assertEqual(await self.get(self.web, "/x"), (200, "one /x localhost"))
+
+
+class Links(InProcess):
+    """Links over TLS and through a signaling server."""
+
+    async def test_tls_peer_is_verified(self) -> None:
+        port, (certificate, key) = free_port(), self.certificate()
+        peers = (f"tls://127.0.0.1:{port}",)
+        with capturedLogs() as logged:
+            a = self.start("a", listener(port, "majula", tls=Tls(certificate=certificate, key=key)))
+            self.start("c", peers=peers, tls=MajulaTls(ca=self.certificate()[0]))
+            await self.linked(a, self.start("b", peers=peers, tls=MajulaTls(ca=certificate)))
+            await self.until(lambda: any("certificate verify failed" in formatEvent(each) for each in logged))
+        self.assertEqual(list(a[MajulaService].network.members), ["b"])
+
+    def test_unusable_certificate_stops_start_up(self) -> None:
+        key = self.certificate()[1]
+        with self.assertRaisesRegex(ConfigError, "majula.tls"):
+            self.start("b", peers=(f"tls://127.0.0.1:{free_port()}",), tls=MajulaTls(certificate=key))
+
+    async def test_signaling_sets_up_links(self) -> None:
+        """``b`` links to ``a`` because it is configured to, and to ``c`` on request."""
+        port, web = free_port(), free_port()
+        echo = Listener(address=f"udp:127.0.0.1:{port}", transport="stun", protocols=("majula-signaling",))
+        self.start("server", listener(port, "majula-signaling", "http"), echo)
+        options = {"url": f"ws://127.0.0.1:{port}/ws", "udp_port": port, "listen": "127.0.0.1:0", "reconnect_s": 0.1}
+        a, c = (self.start(each, signaling=MajulaSignalingClient(**options)) for each in "ac")
+        b = self.start("b", listener(web, "majula", "http"), signaling=MajulaSignalingClient(peers=("a",), **options))
+        await self.linked(a, b)
+        self.assertIn('"connecting"', (await self.get(web, "/majula/connect_to_node?target_node_id=c"))[1])
+        await self.linked(c, b)
+        signaling = b[MajulaService].signaling
+        assert signaling is not None
+        self.assertTrue((await signaling.connect("c")).startswith("127.0.0.1:"))
+        self.assertEqual(len(list(b[MajulaService].network.neighbours)), 2)
+        with self.assertRaisesRegex(Refused, "target node not found"):
+            await signaling.connect("nobody")
+
+
+class ThreeNodes(InProcess):
+    """``b`` dials ``a`` by KCP, and ``c`` dials it by TCP."""
 
     async def test_tunnel_reaches_only_listed_targets(self) -> None:
         """From a port of ``b`` to a service behind ``c``, two connections at once; an unlisted target is reset."""

@@ -140,7 +140,7 @@ def parameters(request: Request, body: bytes) -> Args:
     return found or {}
 
 
-async def _as_majula(outcome: Awaitable[Args]) -> Args:
+async def _as_majula(outcome: Awaitable[object]) -> object:
     """Await an operation, and convert its errors to the HTTP statuses that Majula uses.
 
     Majula responds with 500 to most errors unless the request itself is malformed.

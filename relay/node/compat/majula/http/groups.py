@@ -19,6 +19,7 @@ from relay.config.auth import Permit
 from relay.core.permissions import Permissions
 from relay.core.sessions.internal_session import SEQ
 from relay.dialects.majula.frames import UNREADABLE
+from relay.dialects.majula.learner import NO_KEY
 from relay.dialects.majula.packages import Args, texts
 from relay.wire import kinds
 from relay.wire.bodies import shallow
@@ -69,9 +70,9 @@ class RaftGroupApi:
         try:
             reply = await self._pull(attrs.evolve(caller, may=RAFT), message)
         except errors.NotFound:
-            raise errors.Refused("leveldb: not found") from None
+            raise errors.Refused(NO_KEY) from None
         result = {"value": _value(reply.body)} if action == "get" else {"message": f"{action} committed"}
-        return {"status": "ok", "result": {"success": True, **result}, "group": group, "key": key}
+        return key_response(group, key, result)
 
     async def elect(self, action: str, caller: Caller, args: Args) -> Args:
         """Run the election action ``join``, ``giveup``, ``leave`` or ``status``."""
@@ -111,6 +112,11 @@ class RaftGroupApi:
             "id": self._here(), "state": STATES.get(state, 0), "group": group, "heartbeat_count": 0,
             "state_changes": joined.changes, "is_duty": state == "on-duty",
         }  # fmt: skip
+
+
+def key_response(group: str, key: str, result: Args) -> Args:
+    """Build the response to a successful ``put``, ``delete`` or ``get``."""
+    return {"status": "ok", "result": {"success": True, **result}, "group": group, "key": key}
 
 
 def _value(pair: bytes) -> object:

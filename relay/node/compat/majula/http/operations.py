@@ -29,7 +29,7 @@ from relay.dialects.majula.builtin_functions import ALL_FUNCTIONS, OWN, listed
 from relay.dialects.majula.client import Done
 from relay.dialects.majula.packages import Args, texts
 from relay.dialects.payloads import is_json
-from relay.node.compat.majula.http.groups import RaftGroupApi
+from relay.node.compat.majula.http.groups import RaftGroupApi, key_response
 from relay.wire import kinds
 from relay.wire.bodies import shallow
 from relay.wire.message import Message
@@ -38,31 +38,30 @@ if TYPE_CHECKING:
     from relay.cluster.coordination.raft_elections import RaftElections
     from relay.core.hub import Hub
     from relay.core.router import Router
-    from relay.node.compat.majula.outbound_streams import OutboundStreams
+    from relay.node.compat.majula.service import MajulaService
+    from relay.node.compat.majula.signaled_links import SignaledLinks
 
 log = Logger(namespace="relay.node.majula_web.operations")
 
-LEARNERS: Final = "a learner of relay is a node with `voter: false` in cluster.peers: docs/guides/key-value.md"
-PROXY: Final = "paths are mapped to backends by relay's reverse proxy: docs/integrations/reverse-proxy.md"
-MISSING: Final = {
-    **dict.fromkeys(("join_raft_learner", "join_raft_learner_with_fast_sync", "leave_raft_learner"), LEARNERS),
-    **dict.fromkeys(("map", "map/start", "map/stop", "map/list"), PROXY),
-}  # fmt: skip
-"""Unsupported paths, each with a pointer to relay's equivalent."""
+JOIN: Final = "join_raft_learner"
+JOIN_FAST: Final = "join_raft_learner_with_fast_sync"
+LEAVE: Final = "leave_raft_learner"
+LEARNER: Final = (JOIN, JOIN_FAST, LEAVE)
+CONNECT: Final = "connect_to_node"
 METHODS: Final = {
     "PUT_IN_GROUP": "raft/put", "DELETE_FROM_GROUP": "raft/delete", "GET_FROM_GROUP": "raft/get",
     "JOIN_ELECTION": "elect/join", "GIVEUP_ELECTION": "elect/giveup", "LEAVE_ELECTION": "elect/leave",
-    "GET_ELECTION_STATUS": "elect/status", "CONNECT_TO_NODE": "connect_to_node",
-    "JOIN_RAFT_LEARNER": "join_raft_learner", "JOIN_RAFT_LEARNER_WITH_FAST_SYNC": "join_raft_learner",
-    "LEAVE_RAFT_LEARNER": "leave_raft_learner",
+    "GET_ELECTION_STATUS": "elect/status", "CONNECT_TO_NODE": CONNECT,
+    "JOIN_RAFT_LEARNER": JOIN, "JOIN_RAFT_LEARNER_WITH_FAST_SYNC": JOIN_FAST, "LEAVE_RAFT_LEARNER": LEAVE,
     "REGISTER_NGINX_FRP_AND_RUN": "map/start", "UNREGISTER_NGINX_FRP": "map/stop",
     "UPLOAD_FILE": "upload", "DOWNLOAD_FILE": "download", "START_FRP_LISTENER_WITHOUT_REGISTRATION": "frp",
     "REGISTER_FRP": "frp/register", "REGISTER_FRP_WITH_ADDR": "frp/register",
     "START_FRP_LISTENER_WITH_REGISTRATION": "frp/start", "START_FRP_LISTENER_WITH_LOCAL_ADDR": "frp/start",
 }  # fmt: skip
 """Maps each WebSocket package method to the equivalent HTTP path."""
-BY_PATH: Final = frozenset((*METHODS.values(), *MISSING)) - {"frp/register", "frp/start"}
-STREAMS: Final = ("frp", "upload", "download")
+BY_PATH: Final = frozenset((*METHODS.values(), "map", "map/list")) - {"frp/register", "frp/start"}
+ADMIN: Final = ("frp", "upload", "download", "map")
+"""The paths that reach other hosts or files. Like relay's own ``tunnel.open``, they need the role ``admin``."""
 
 
 class MajulaOperations:
@@ -70,7 +69,7 @@ class MajulaOperations:
 
     Args:
         elections: Returns the node's elections. See ``RaftGroupApi``.
-        starts: Returns the node's outbound streams, which exist only if ``majula.token`` is set.
+        service: Returns the service that runs the links, or None if ``majula.token`` is not set.
     """
 
     def __init__(
@@ -79,10 +78,10 @@ class MajulaOperations:
         router: Router,
         dispatcher: AdminDispatcher,
         elections: Callable[[], RaftElections],
-        starts: Callable[[], OutboundStreams],
+        service: Callable[[], MajulaService | None],
     ) -> None:
         self.hub = hub
-        self._starts = starts
+        self._service = service
         self._router = router
         self._dispatcher = dispatcher
         self._requester = RouterRequester(hub)
@@ -149,25 +148,70 @@ class MajulaOperations:
         """Return random bytes, for the built-in functions."""
         return os.urandom(size)
 
-    async def execute(self, path: str, caller: Caller, args: Args) -> Args:
-        """Run one of the node-wide operations in ``BY_PATH``."""
-        if path in MISSING:
-            raise errors.Unsupported(f"/majula/{path} is not supported; {MISSING[path]}")
-        if path == "connect_to_node":
-            texts(args, "target_node_id")
-            raise errors.Unavailable("signaling client not available")
+    async def execute(self, path: str, caller: Caller, args: Args) -> object:
+        """Run one of the node-wide operations in ``BY_PATH``, and return the body of its HTTP response."""
         part, _, action = path.partition("/")
-        role = "admin" if part in STREAMS else "operate"  # as for relay's own tunnel.open
-        if role not in caller.permissions or not allows_everything(caller.may, "push"):
-            raise errors.Denied(f"/majula/{part} needs the role {role} for all names: api.keys or api.this_machine")
-        caller.require_node_wide()
-        if part in STREAMS:
-            said = await self._starts().execute(path, args)
-            log.info("{who} from {host}: {path} {said}", who=caller.who, host=caller.address, path=path, said=said)
+        if part == CONNECT:
+            (node,) = texts(args, "target_node_id")
+            self._signaling(caller).connect_soon(node)
+            return {"status": "connecting", "target_node": node, "message": "the request was sent; see the log"}
+        _authorize(caller, part)
+        if part in LEARNER:
+            return await self._learner(part, args)
+        if part in ADMIN:
+            service = self._linked(path)
+            if part == "map":
+                said = service.make_maps().execute(action, args)
+                shown = {key: args.get(key) for key in ("remote_node", "url")}
+            else:
+                said = shown = await service.starts.execute(path, args)
+            if action != "list":
+                log.info("{who} from {host}: {path} {said}", who=caller.who, host=caller.address, path=path, said=shown)
             return said
+        linked, group = self._service(), args.get("group")
+        if part == "raft" and linked is not None and isinstance(group, str) and group in linked.learners.joined:
+            (key,) = texts(args, "key")
+            return key_response(group, key, await linked.learners.execute(action, group, key, args.get("value")))
         if "$raft" not in self.hub.guards:
-            raise errors.Unsupported(f"/majula/{path} needs a cluster section; see docs/guides/key-value.md")
+            remedy = "or join the group of linked nodes as a learner" if part == "raft" else "even of one node"
+            raise errors.Unsupported(f"/majula/{path} needs a cluster section (docs/guides/key-value.md), {remedy}")
         return await (self._groups.keys if part == "raft" else self._groups.elect)(action, caller, args)
+
+    async def perform(self, method: str, caller: Caller, args: Args) -> object:
+        """Run one of the WebSocket methods in ``METHODS``, and return its result."""
+        path = METHODS[method]
+        if path == CONNECT:
+            (node,) = texts(args, "target_node_id")
+            signaling = self._signaling(caller)
+            try:
+                address, why = await signaling.connect(node), ""
+            except errors.RelayError as error:
+                address, why = "", str(error)
+            return {"success": not why, "target_node": node, "public_addr": address, "error_msg": why}
+        said = await self.execute(path, caller, _map_parameters(args) if path.startswith("map/") else args)
+        return said.get("result", said.get("stats")) if isinstance(said, dict) else None
+
+    async def _learner(self, path: str, args: Args) -> Args:
+        learners, (group,) = self._linked(path).learners, texts(args, "group")
+        if path == LEAVE:
+            await learners.leave(group)
+            return {"status": "ok", "group": group}
+        await learners.join(group, fast=path == JOIN_FAST)
+        said = {"status": "ok", "group": group, "dbpath": args.get("dbpath", "")}
+        return said | {"method": "fast_sync"} if path == JOIN_FAST else said
+
+    def _linked(self, path: str) -> MajulaService:
+        service = self._service()
+        if service is None:
+            raise errors.Unsupported(f"/majula/{path} works with linked nodes, which need majula.token")
+        return service
+
+    def _signaling(self, caller: Caller) -> SignaledLinks:
+        service = self._service()
+        if service is None or service.signaling is None:
+            raise errors.Unavailable("signaling client not available; set majula.signaling")
+        _authorize(caller, CONNECT)
+        return service.signaling
 
     async def _services(self, caller: Caller, provider: str) -> list[tuple[str, str]]:
         """List the provider's functions that the caller is allowed to call."""
@@ -185,6 +229,24 @@ class MajulaOperations:
         return found if isinstance(found, Message) else await found
 
 
+def _authorize(caller: Caller, part: str) -> None:
+    """Raise ``Denied`` unless ``caller`` may use the paths under ``/majula/PART``."""
+    role = "admin" if part in ADMIN else "operate"
+    if role not in caller.permissions or not allows_everything(caller.may, "push"):
+        raise errors.Denied(f"/majula/{part} needs the role {role} for all names: api.keys or api.this_machine")
+    caller.require_node_wide()
+
+
+def _map_parameters(args: Args) -> Args:
+    """Convert the arguments of the SDK's proxy methods to the parameters of ``/map``. Raises ``BadBody``."""
+    node, base = texts(args, "remote_node", "remote_url")
+    path, extra = args.get("mapped_path", ""), args.get("extra_args") or "null"
+    conditions = {} if extra == "null" else packages.object_in(extra) if isinstance(extra, str) else None
+    if conditions is None or not isinstance(path, str):
+        raise errors.BadBody("mapped_path must be a string, and extra_args a string that contains a JSON object")
+    return conditions | {"remote_node": node, "url": base + path}
+
+
 class WebSocketBackend:
     """Implements ``relay.dialects.majula.client.ClientBackend`` for one WebSocket."""
 
@@ -200,13 +262,8 @@ class WebSocketBackend:
 
     def perform(self, method: str, args: Args, done: Done) -> None:
         """Run a package's method and pass the outcome to ``done``. Unknown methods are ignored."""
-
-        async def result() -> object:
-            said = await self._operations.execute(METHODS[method], self._caller, args)
-            return said.get("result", said.get("stats"))
-
         if method in METHODS:
-            self._begin(result, done)
+            self._begin(lambda: self._operations.perform(method, self._caller, args), done)
 
     def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
         """Start a built-in function and return True, or return False if the call is not for one."""

@@ -15,10 +15,14 @@ from relay.node.compat.majula.http.operations import MajulaOperations
 from relay.node.compat.majula.http.signaling import SignalingApi
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
+from relay.protocols.http.server import HttpServer
+from relay.protocols.listener_context import ListenerContext
 
 if TYPE_CHECKING:
     from relay.cluster.coordination.raft_elections import RaftElections
-    from relay.node.compat.majula.outbound_streams import OutboundStreams
+    from relay.http.connection import HttpConnection, RequestProcessor
+    from relay.http.head import ParsedHead
+    from relay.node.compat.majula.service import MajulaService
 
 
 class MajulaWeb:
@@ -28,7 +32,7 @@ class MajulaWeb:
         self._node = node
         core = self._core = node[CoreService]
         self._admission = ApiAccess(node[AdminService].api.keys, lambda: node.config)
-        self._operations = MajulaOperations(core.hub, core.router, core.dispatcher, self._elections, self._starts)
+        self._operations = MajulaOperations(core.hub, core.router, core.dispatcher, self._elections, self._service)
 
     def routes(self, listener: Listener, request_bytes_max: int) -> list[Route]:
         """Return the API and signaling routes that ``listener`` enables."""
@@ -39,6 +43,18 @@ class MajulaWeb:
             found += SignalingApi(self._core.dispatcher, self._admission, self._core.hub.wall).routes()
         return found
 
+    def serve_maps(self, context: ListenerContext) -> None:
+        """Make a listener that serves the API also serve the paths of the dynamic proxy."""
+        service, listener = self._service(), context.listener
+        if service is None or MAJULA not in listener.protocols or not listener.http.api:
+            return
+
+        def forwarder(connection: HttpConnection, head: ParsedHead) -> RequestProcessor | None:
+            return None if service.maps is None else service.maps.forwarder(context, connection, head)
+
+        if isinstance(context.pages, HttpServer):
+            context.pages.divert(forwarder)
+
     def _elections(self) -> RaftElections:
         from relay.node.cluster.service import ClusterNodeService
 
@@ -46,10 +62,9 @@ class MajulaWeb:
             raise errors.Unsupported("Majula's elections need workers: 1; `$raft.campaign` works with any number")
         return self._node[ClusterNodeService].elections()
 
-    def _starts(self) -> OutboundStreams:
+    def _service(self) -> MajulaService | None:
+        if not self._node.config.majula.token:
+            return None
         from relay.node.compat.majula.service import MajulaService
 
-        try:
-            return self._node[MajulaService].starts
-        except KeyError:
-            raise errors.Unsupported("tunnels and files lead to linked nodes, which need majula.token") from None
+        return self._node[MajulaService]

@@ -1,0 +1,152 @@
+"""Majula's dynamic proxy, which maps paths of the API's listeners to servers behind linked nodes.
+
+Each map is a pool of relay's reverse proxy. The map with the longest path wins, and then the one with the most
+conditions. A condition is a query parameter with a value, with ``~VALUE`` for any other value, or with "" for any.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import parse_qsl, urlsplit
+
+import attrs
+
+from relay import errors
+from relay.config.addresses import written
+from relay.config.proxy import Route
+from relay.dialects.majula.frames import is_node
+from relay.dialects.majula.network import Network
+from relay.dialects.majula.packages import Args, texts
+from relay.http.connection import HttpConnection, RequestProcessor
+from relay.http.head import ParsedHead
+from relay.http.message import HttpError
+from relay.nat.proxy import headers, validation
+from relay.nat.proxy.connectors import MAJULA_NODE, TUNNEL, DynamicBackend
+from relay.nat.proxy.frontend import client_of
+from relay.nat.proxy.request import RequestForwarder
+from relay.nat.proxy.routes import plain_path
+from relay.node.compat.majula.backend import LinkedNodeConnector
+from relay.node.compat.majula.connections import client_tls
+
+if TYPE_CHECKING:
+    from relay.nat.proxy.proxy import Proxy
+    from relay.protocols.listener_context import ListenerContext
+
+PORTS: Final = {"http": 80, "https": 443}
+API: Final = "/majula/"
+"""Never forwarded, so that a map of ``/`` can be stopped again."""
+
+Key = tuple[str, tuple[tuple[str, str], ...]]
+"""A map's path without a trailing slash, and its conditions."""
+
+
+@attrs.frozen
+class _Map:
+    """A mapped path. ``name`` identifies its pool in the proxy."""
+
+    name: str
+    scheme: str
+    address: str
+    path: str
+
+
+class PathMaps:
+    """The maps that the API has started. ``proxy`` returns the node's reverse proxy, creating it if necessary."""
+
+    def __init__(self, network: Network, reactor: Any, proxy: Callable[[], Proxy]) -> None:
+        self._network = network
+        self._reactor = reactor
+        self._proxy = proxy
+        self._maps: dict[Key, _Map] = {}
+        """In the order in which they are tried."""
+        self._numbers = count(1)
+
+    def execute(self, action: str, args: Args) -> object:
+        """Run ``start``, ``stop`` or ``list``, and return Majula's response. Raises ``RelayError``."""
+        if action == "list":
+            return [_described(key, each) for key, each in self._maps.items()] or None
+        if action not in ("start", "stop"):
+            raise errors.BadBody("invalid action; use /majula/map/start, /majula/map/stop or /majula/map/list")
+        node, url = texts(args, "remote_node", "url")
+        scheme, host, port, path = _split(url)
+        conditions = {name: _text(value) for name, value in args.items() if name not in ("remote_node", "url")}
+        key = path.rstrip("/"), tuple(sorted(conditions.items()))
+        if action == "stop":
+            if key not in self._maps:
+                raise errors.BadBody("proxy not found")
+            self._proxy().withdraw(self._maps.pop(key).name)
+            return {"ok": True}
+        if not is_node(node):
+            raise errors.BadBody("remote_node is not a valid node id")
+        options, address = self._network.options, written(host, port)
+        if key not in self._maps and len(self._maps) >= options.started_max:
+            raise errors.LimitExceeded(f"the API can map at most {options.started_max} paths (majula.started_max)")
+        name = self._maps[key].name if key in self._maps else f"majula/{next(self._numbers)}"
+        tls = client_tls(options.tls, host) if scheme == "https" else None
+        connector = LinkedNodeConnector(self._network.streams, self._reactor, node, address, tls)
+        self._proxy().offer(name, [DynamicBackend(f"{MAJULA_NODE}{node}/{address}", connector)])
+        self._maps[key] = _Map(name, scheme, address, path)
+        self._maps = dict(sorted(self._maps.items(), key=lambda each: (-len(each[0][0]), -len(each[0][1]))))
+        return {"ok": True, "local": ""}
+
+    def forwarder(
+        self, context: ListenerContext, connection: HttpConnection, head: ParsedHead
+    ) -> RequestProcessor | None:
+        """Return the processor for a request that matches a map, or None to leave the request to the listener."""
+        if not self._maps:
+            return None
+        try:
+            found = self._find(head)
+            if found is None:
+                return None
+            address, asked = client_of(
+                connection, head, context.locality, lambda address: not context.gate.admit(address, context.name)
+            )
+        except HttpError:
+            return None  # The path is ambiguous or the client is not admitted, so the listener rejects the request.
+        proxy, asked = self._proxy(), headers.with_host(asked, found.address.encode())
+        return RequestForwarder(connection, head, proxy, proxy.pools[TUNNEL + found.name], asked, head.target, address)
+
+    def _find(self, head: ParsedHead) -> _Map | None:
+        path = plain_path(head.path) + "/"
+        if path.startswith(API):
+            return None
+        query = dict(reversed(parse_qsl(head.query, keep_blank_values=True)))
+        for (prefix, conditions), each in self._maps.items():
+            if path.startswith(prefix + "/") and all(_holds(value, query.get(name, "")) for name, value in conditions):
+                return each
+        return None
+
+
+def _split(url: str) -> tuple[str, str, int, str]:
+    """Return the scheme, host, port and path of a map's URL. Raises ``BadBody``."""
+    try:
+        parts = urlsplit(url)
+        host, port = parts.hostname or "", parts.port
+    except ValueError as error:
+        raise errors.BadBody(f"invalid url: {error}") from None
+    if parts.scheme not in PORTS:
+        raise errors.BadBody("unsupported scheme; the url must begin with http:// or https://")
+    port = port or PORTS[parts.scheme]
+    if not validation.is_server(written(host, port)):
+        raise errors.BadBody(f"invalid url: {host[:80]!r} is not a host name or an IP address")
+    for problem in validation.of_route(Route(path=parts.path or "/", pool="")):
+        raise errors.BadBody(f"invalid url: {problem}")
+    if (parts.path + "/").startswith(API):
+        raise errors.BadBody(f"invalid url: paths under {API} belong to the API")
+    return parts.scheme, host, port, parts.path
+
+
+def _text(value: object) -> str:
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _holds(wanted: str, actual: str) -> bool:
+    return actual != wanted[1:] if wanted.startswith("~") else wanted in ("", actual)
+
+
+def _described(key: Key, found: _Map) -> Args:
+    fields = {"schema": found.scheme, "host_addr": found.address, "mapped_addr": found.path, "args": dict(key[1])}
+    return {name: value for name, value in fields.items() if value}
