@@ -90,6 +90,7 @@ class ProxyRuntime:
     def __init__(self, node: NodeServices, config: Config, folder: Path) -> None:
         self._node = node
         self._config = config
+        self._has_links = bool(node.config.majula.token)
         self._core = core = node[CoreService]
         self._requester = RouterRequester(core.hub)
         self._acceptors: dict[str, ProxyListener] = {}
@@ -129,10 +130,7 @@ class ProxyRuntime:
 
     def check(self, table: Table) -> None:
         """Raise ``Conflict`` if the routing table is invalid."""
-        found = list(tables.problems(table, self.proxy.options))
-        if not self._node.config.majula.token:
-            addresses = (each.address for pool in table.pools for each in pool.backends)
-            found += [f"{each}: links need majula.token" for each in addresses if each.startswith(MAJULA_NODE)]
+        found = [*tables.problems(table, self.proxy.options), *self._missing_links(table)]
         if not found and self.driver is not None:
             found = list(self.driver.problems(table))
         if found:
@@ -186,11 +184,17 @@ class ProxyRuntime:
                 log.info("the proxy uses version {number} of its table, not the configured one", number=number)
             return
         try:
-            for problem in () if self.driver is None else self.driver.problems(table):
+            for problem in (*self._missing_links(table), *(() if self.driver is None else self.driver.problems(table))):
                 raise errors.ConfigError(f"proxy.{problem}")
             self.versions.add(table, time.time(), BY_FILE, "read")
         except errors.Unavailable as error:
             raise errors.ConfigError(str(error)) from None
+
+    def _missing_links(self, table: Table) -> Iterator[str]:
+        """Yield an error message for each pool that needs Majula links if the node was started without them."""
+        for index, pool in enumerate(table.pools):
+            if not self._has_links and any(each.address.startswith(MAJULA_NODE) for each in pool.backends):
+                yield f"pools[{index}].backends: links need majula.token, and a restart after it is set"
 
     def _opener(self, address: str) -> Connector:
         reactor = self._node.reactor
