@@ -34,7 +34,7 @@ class Options(usage.Options):
     """The command line of ``twistd relay``."""
 
     synopsis = "[--config=relay.yaml]"
-    optParameters = [["config", "c", "", "configuration file (YAML, JSON or TOML); without one: the defaults"]]
+    optParameters = [["config", "c", "", "configuration file (YAML, JSON, TOML or XML); default: none"]]
     optFlags = [["banner", "b", "print the node's URLs once it is running"]]
 
     def __init__(self) -> None:

@@ -18,8 +18,8 @@ from relay.config.types import SECONDS_MAX, SecretRef
 INTRODUCTION: Final = """\
 # Configuration reference
 
-A node needs no configuration: without a file it listens on loopback with the defaults below. A file is YAML, JSON or
-TOML, recognised by its extension, and contains only what differs from the defaults:
+A node needs no configuration: without a file it listens on loopback with the defaults below. A file is YAML, JSON,
+TOML or XML, recognised by its extension, and contains only what differs from the defaults:
 
     relay run --config=relay.yaml
 

@@ -21,7 +21,7 @@ DEFAULT_CONFIG: Final = "relay.yaml"
     "-c",
     type=click.Path(readable=False),
     metavar="FILE",
-    help=f'Configuration file (YAML, JSON or TOML). Default: ./{DEFAULT_CONFIG} if it exists; "" uses no file.',
+    help=f'Configuration file (YAML, JSON, TOML or XML). Default: ./{DEFAULT_CONFIG} if it exists; "" uses no file.',
 )
 @click.option(
     "--port",

@@ -49,7 +49,7 @@ def _read(path: str) -> TunnelsFile:
     from relay.config.loader.parsers import read_file
 
     try:
-        return msgspec.convert(read_file(path)[0], TunnelsFile)
+        return msgspec.convert(read_file(path, settings=TunnelsFile)[0], TunnelsFile)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{path}: {error}") from None
 

@@ -77,7 +77,7 @@ class RelayService(MultiService):
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str], reactor: Any = None) -> RelayService:
-        """Create a service from a YAML, JSON or TOML file and the ``RELAY_…`` environment variables."""
+        """Create a service from a YAML, JSON, TOML or XML file and the ``RELAY_…`` environment variables."""
         path = os.path.abspath(path)
         service = cls(load(path, os.environ), reactor)
         service.path = path

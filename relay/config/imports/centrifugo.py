@@ -49,7 +49,7 @@ UNRELATED_TO_ACCESS: Final = re.compile(
 
 def convert(path: str) -> tuple[Json, list[str]]:
     """Return the relay configuration and notes on what was not converted. Raises ``ConfigError``."""
-    old = ForeignConfig(_lower_case(read_file(path)[0]))
+    old = ForeignConfig(_lower_case(read_file(path, settings=None)[0]))
     try:
         return _Importer(old).convert(), old.remarks("not converted")
     except ConfigError as error:

@@ -56,7 +56,9 @@ class ForeignConfig:
         return list(dict.fromkeys(each.partition(".")[0] for each in below))
 
     def texts(self, key: str) -> list[str]:
-        """Consume the list of strings at ``key``."""
+        """Consume the list of strings at ``key``. A single string counts as a list, which XML cannot distinguish."""
+        if key in self._left:
+            return [self.take(key, "")]
         return [self.take(f"{key}.{each}", "") for each in self.parts(key)]
 
     def drop(self, key: str, why: str = "") -> None:
@@ -78,7 +80,7 @@ class ForeignConfig:
 
 def convert_file(path: str, imported: Callable[[ForeignConfig], Json]) -> tuple[Json, list[str]]:
     """Read a file and convert it with ``imported``. Return the result and the notes. Raises ``ConfigError``."""
-    old = ForeignConfig(read_file(path)[0])
+    old = ForeignConfig(read_file(path, settings=None)[0])
     try:
         return imported(old), old.remarks()
     except ConfigError as error:

@@ -2,6 +2,7 @@
 
     load             the entry points; also resolves secrets and compares configurations
     parsers          parses YAML, JSON and TOML
+    xml_file         parses XML
     env              applies ``RELAY_*`` environment variables
     coercion         converts values such as ``2m`` and ``127.0.0.1:8080`` to their settings' types
     invisible        finds invisible characters

@@ -71,8 +71,9 @@ def _scalar(value: Tree, shape: inspect.Type, name: str) -> Tree:
         case inspect.BoolType():
             return _TRUTH.get(word)
         case inspect.IntType() | inspect.FloatType():
-            number = quantity(name, str(value))
-            return number if number is not None and _fits(number, shape) else None
+            sign = -1 if word.startswith("-") else 1
+            number = quantity(name, str(value).strip().removeprefix("-"))
+            return sign * number if number is not None and _fits(sign * number, shape) else None
         case inspect.LiteralType():
             allowed = {str(each).lower(): each for each in shape.values}
             return allowed.get(word, allowed.get(_SYNONYMS.get(word, "")))

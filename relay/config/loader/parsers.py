@@ -1,6 +1,6 @@
-"""Parses YAML, JSON and TOML configuration files into dicts, lists and scalars. Duplicate keys are errors.
+"""Parses YAML, JSON, TOML and XML configuration files into dicts, lists and scalars. Duplicate keys are errors.
 
-The file extension selects the format. For YAML, a setting's line number can be looked up for error messages.
+The file extension selects the format. For YAML and XML, a setting's line number can be looked up for error messages.
 """
 
 from __future__ import annotations
@@ -14,11 +14,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path as FilePath
 from typing import Any, Final
 
+import msgspec
 import yaml
 
+from relay.config import Config
 from relay.config.loader.invisible import cleaned, invisible_characters
 from relay.config.loader.redaction import masked_line
-from relay.config.loader.schema import Path
+from relay.config.loader.schema import Path, struct
+from relay.config.loader.xml_file import parse_xml
 from relay.config.types import Sent
 from relay.errors import ConfigError
 
@@ -45,15 +48,20 @@ def read_sent(sent: Sent, name: str, tabs: list[str]) -> tuple[Tree, Line]:
     return _parsed(text, _PARSERS[f".{sent.format}"], name, tabs)
 
 
-def read_file(path: str, tabs: list[str] | None = None) -> tuple[Tree, Line]:
+def read_file(
+    path: str, tabs: list[str] | None = None, settings: type[msgspec.Struct] | None = Config
+) -> tuple[Tree, Line]:
     """Parse a file, and return its data and a line number lookup. Raises ``ConfigError``.
 
     An empty file gives an empty dict. If ``tabs`` is a list, YAML that is indented with tabs is parsed anyway, and an
-    error message for each such line is appended to the list.
+    error message for each such line is appended to the list. ``settings`` describes the file's contents, which XML
+    needs to recognize lists. It is None for the files of other programs.
     """
     parse = _PARSERS.get(FilePath(path).suffix.lower())
     if parse is None:
         raise ConfigError(f"{path}: a name that ends in {', '.join(_PARSERS)} is expected")
+    if parse is _xml:
+        parse = functools.partial(_xml, settings=settings)
     return _parsed(read_text(path, FILE_BYTES_MAX, path), parse, path, tabs)
 
 
@@ -243,4 +251,10 @@ def _toml(text: str) -> tuple[Tree, Line]:
         raise ConfigError(f": {error}") from None
 
 
-_PARSERS: Final = {".yaml": _yaml, ".yml": _yaml, ".json": _json, ".toml": _toml}
+def _xml(text: str, settings: type[msgspec.Struct] | None = Config) -> tuple[Tree, Line]:
+    return parse_xml(text, None if settings is None else struct(settings))
+
+
+_PARSERS: Final[dict[str, Callable[[str], tuple[Tree, Line]]]] = {
+    ".yaml": _yaml, ".yml": _yaml, ".json": _json, ".toml": _toml, ".xml": _xml,
+}  # fmt: skip

@@ -69,7 +69,7 @@ class FileTests(ConfigCase):
     def test_extension_must_identify_format(self):
         """The extension has to tell the format."""
         self.assertEqual(
-            self.sentence("", "relay.conf"), "FILE: a name that ends in .yaml, .yml, .json, .toml is expected"
+            self.sentence("", "relay.conf"), "FILE: a name that ends in .yaml, .yml, .json, .toml, .xml is expected"
         )
 
     def test_too_large(self):
