@@ -1,4 +1,4 @@
-"""Settings for service discovery (etcd, Consul, ZooKeeper or Kubernetes): the ``registry`` section."""
+"""Settings for service discovery: the ``registry`` section."""
 
 from typing import Annotated, Final, Literal
 
@@ -10,7 +10,8 @@ REGISTRY: Final = "registry"
 """The ``find`` entry that selects the registry for node discovery."""
 SERVERS: Final = {
     "etcd": "http://127.0.0.1:2379", "consul": "http://127.0.0.1:8500", "zookeeper": "127.0.0.1:2181",
-    "kubernetes": "https://kubernetes.default.svc",
+    "kubernetes": "https://kubernetes.default.svc", "nacos": "http://127.0.0.1:8848/nacos",
+    "servicecomb": "http://127.0.0.1:30100",
 }  # fmt: skip
 ACCOUNT: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
 """The directory in which a pod finds its token, its namespace and the API server's certificate."""
@@ -23,7 +24,12 @@ class ServiceProcedure(Section, frozen=True, kw_only=True):
 
     name: Annotated[Name, Meta(description="the name by which clients call it")]
     path: Annotated[
-        str, Meta(pattern=_PATH, description="path to which relay posts the call; for gRPC `/PACKAGE.SERVICE/METHOD`")
+        str,
+        Meta(
+            pattern=_PATH,
+            description="path to which relay posts the call; for gRPC `/PACKAGE.SERVICE/METHOD`, for rpcx "
+            "`/SERVICE/METHOD`",
+        ),
     ]
 
 
@@ -34,17 +40,22 @@ class OutsideService(Section, frozen=True, kw_only=True):
     procedures: Annotated[
         tuple[ServiceProcedure, ...], Meta(min_length=1, description="procedures that the service provides")
     ]
-    protocol: Annotated[Literal["http", "grpc"], Meta(description="protocol for calling the service")] = "http"
+    protocol: Annotated[Literal["http", "grpc", "rpcx"], Meta(description="protocol for calling the service")] = "http"
+    due_mesh: Annotated[
+        bool, Meta(description="find the service among the mesh instances of due, instead of under its own name")
+    ] = False
     tls: Annotated[bool, Meta(description="connect with TLS; certificates must name the instances' addresses")] = False
     ca: Annotated[str, Meta(description="PEM file with the trusted CA certificates; empty: the system's")] = ""
-    port_name: Annotated[str, Meta(description="Kubernetes: the name of the port; empty: the first")] = ""
+    port_name: Annotated[
+        str, Meta(description="Kubernetes: the name of the port. ServiceComb: the endpoint's scheme. Empty: the first")
+    ] = ""
     health: Annotated[
         str,
         Meta(
             pattern=rf"^\Z|{_PATH}",
             description="path that relay polls on each instance every `look_s`; for gRPC "
-            "`/grpc.health.v1.Health/Check`. Empty: an instance counts as healthy until a connection "
-            "fails",
+            "`/grpc.health.v1.Health/Check`; for rpcx `/`, which sends a heartbeat. Empty: an instance counts as "
+            "healthy until a connection fails",
         ),
     ] = ""
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a call")] = 30.0
@@ -59,7 +70,10 @@ class Registry(Section, frozen=True, kw_only=True):
     """A service registry, used to discover nodes and services and to hold configuration. See
     `docs/integrations/service-discovery.md`."""
 
-    kind: Annotated[Literal["etcd", "consul", "zookeeper", "kubernetes"], Meta(description="type of registry")]
+    kind: Annotated[
+        Literal["etcd", "consul", "zookeeper", "kubernetes", "nacos", "servicecomb"],
+        Meta(description="type of registry"),
+    ]
     servers: Annotated[
         tuple[Text, ...],
         Meta(
@@ -67,7 +81,7 @@ class Registry(Section, frozen=True, kw_only=True):
             "port on this host, or the pod's API server for Kubernetes"
         ),
     ] = ()
-    username: Annotated[str, Meta(description="etcd, ZooKeeper: the user")] = ""
+    username: Annotated[str, Meta(description="etcd, ZooKeeper, Nacos, ServiceComb: the user")] = ""
     password: Annotated[Secret, Meta(description="the user's password")] = ""
     token: Annotated[Secret, Meta(description="Consul: an ACL token. Kubernetes: a token; empty: the pod's")] = ""
     ca: Annotated[
@@ -78,7 +92,19 @@ class Registry(Section, frozen=True, kw_only=True):
         str, Meta(pattern=r"^(/[A-Za-z0-9._-]+)+\Z", description="etcd, ZooKeeper: instances are at `PREFIX/NAME/ID`")
     ] = "/services"
     namespace: Annotated[
-        str, Meta(pattern=r"^[a-z0-9-]*\Z", description="Kubernetes: namespace of the services; empty: the pod's")
+        str,
+        Meta(
+            pattern=r"^[A-Za-z0-9_-]*\Z",
+            description="Kubernetes: namespace of the services; empty: the pod's. Nacos: the namespace ID; empty: the "
+            "public one. ServiceComb: the project; empty: `default`",
+        ),
+    ] = ""
+    group: Annotated[
+        str,
+        Meta(description="Nacos: the group; empty: `DEFAULT_GROUP`. ServiceComb: the application; empty: `default`"),
+    ] = ""
+    cluster: Annotated[
+        str, Meta(description="Nacos: the cluster to search and to join; empty: search all, and join `DEFAULT`")
     ] = ""
     port_name: Annotated[str, Meta(description="Kubernetes: the name of the nodes' port; empty: the first")] = ""
     host: Annotated[
@@ -97,8 +123,8 @@ class Registry(Section, frozen=True, kw_only=True):
     config_key: Annotated[
         str,
         Meta(
-            description="etcd, Consul: key that holds the rest of this configuration, which relay watches for "
-            "changes; its name must end in `.yaml`, `.json` or `.toml`"
+            description="etcd, Consul, Nacos: key that holds the rest of this configuration, which relay watches for "
+            "changes; its name must end in `.yaml`, `.json`, `.toml` or `.xml`"
         ),
     ] = ""
     services: Annotated[tuple[OutsideService, ...], Meta(description="services that provide procedures")] = ()

@@ -1,11 +1,13 @@
 """Service discovery through external registries. Each backend implements ``ServiceCatalog``.
 
 Modules:
-    base             the catalog interface, ``Instance`` and the polling loop
+    base             the catalog interfaces, ``Instance``, ``Record`` and the polling loop
     http_client      HTTP requests with failover between a registry's servers
     etcd, consul,
     zookeeper,
-    kubernetes       the backends
+    kubernetes,
+    nacos,
+    servicecomb      the backends
     node_discovery   lets nodes find each other through any backend
 
 relay polls every few seconds instead of watching, because a poll needs no recovery after a failure.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Annotated, Any, Final, Protocol
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Annotated, Any, Final, Protocol, runtime_checkable
 
 import msgspec
 from msgspec import Meta
@@ -34,11 +34,32 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     draining: bool = False
 
 
-class ServiceCatalog(Protocol):
-    """A service registry. Every method may raise ``Unavailable`` and is safe to retry."""
+class Record(msgspec.Struct, frozen=True):
+    """A registry entry whose contents the application defines.
+
+    etcd and ZooKeeper store only ``value``. The other registries store ``address``, ``weight`` and ``metadata``
+    instead, so a writer that supports every registry provides both.
+
+    Attributes:
+        id: Distinguishes the entry from the others of its service. It is empty in entries that are read.
+    """
+
+    id: str = ""
+    address: str = ""
+    weight: int = 1
+    value: bytes = b""
+    metadata: dict[str, str] = {}
+
+
+class ServiceDirectory(Protocol):
+    """A source of service instances."""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """List the instances that the registry considers alive, skipping invalid entries."""
+        """List the instances that the registry considers alive, skipping invalid entries. Raises ``Unavailable``."""
+
+
+class ServiceCatalog(ServiceDirectory, Protocol):
+    """A service registry. Every method may raise ``Unavailable`` and is safe to retry."""
 
     async def register(self, service: str, instance: Instance) -> None:
         """Register ``instance`` for the next ``ttl_s``, or renew it. A node registers only one instance."""
@@ -55,6 +76,17 @@ class KeyValueCatalog(ServiceCatalog, Protocol):
 
     async def read(self, key: str) -> bytes | None:
         """Return the value of ``key``, or None if it does not exist."""
+
+
+@runtime_checkable
+class RecordCatalog(ServiceCatalog, Protocol):
+    """A registry that can also hold entries in another application's format."""
+
+    async def records(self, service: str) -> list[Record]:
+        """List the entries of ``service`` that the registry considers alive."""
+
+    async def keep(self, service: str, record: Record) -> None:
+        """Register, update or renew ``record`` for the next ``ttl_s``. It takes the place of this node's instance."""
 
 
 class _Entry(msgspec.Struct, frozen=True):
@@ -97,6 +129,33 @@ def instance_in(value: bytes) -> Instance | None:
     except (ValueError, msgspec.MsgspecError, RecursionError):
         return None
     return instance_at(host, port, weight=entry.weight, zone=entry.zone, region=entry.region, draining=entry.draining)
+
+
+def record_at(host: str, port: int, weight: int, metadata: dict[str, str] | None) -> Record | None:
+    """Create a ``Record`` from a registry's response, or return None for an invalid address."""
+    found = instance_at(host, port)
+    if found is None:
+        return None
+    return Record(address=found.address, weight=max(0, min(WEIGHT_MAX, weight)), metadata=metadata or {})
+
+
+def record_of(instance: Instance) -> Record:
+    """Convert an instance to an entry for any registry."""
+    fields = {"zone": instance.zone, "region": instance.region, "draining": "true" if instance.draining else ""}
+    metadata = {key: value for key, value in fields.items() if value}
+    return Record(instance.address, instance.address, instance.weight, msgspec.json.encode(instance), metadata)
+
+
+def instances_in(records: Iterable[Record]) -> list[Instance]:
+    """Convert entries that were read from a registry to instances, skipping invalid ones."""
+
+    def convert(record: Record) -> Instance | None:
+        if not record.address:
+            return instance_in(record.value)
+        get = record.metadata.get
+        return Instance(record.address, record.weight, get("zone", ""), get("region", ""), get("draining") == "true")
+
+    return [each for each in map(convert, records) if each]
 
 
 class Poller:

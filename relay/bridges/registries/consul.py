@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from relay.bridges.registries.base import WEIGHT_MAX, Instance, instance_at, log
+from relay.bridges.registries.base import Instance, Record, instances_in, log, record_at, record_of
 from relay.bridges.registries.http_client import RegistryServers, decoded
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
@@ -22,6 +22,7 @@ from relay.config.registry import Registry
 NOT_FOUND: Final = 404
 UNKNOWN_CHECK: Final = (404, 500)
 """The statuses from an agent that no longer knows the service. Versions before Consul 1.11 return 500."""
+CONSUL_WEIGHT_MAX: Final = 65_535
 GONE_AFTER: Final = "1m"
 """How long a failing service stays registered. This is Consul's minimum."""
 
@@ -47,7 +48,7 @@ class _Health(msgspec.Struct, rename="pascal"):
 
 
 class Consul:
-    """A ``KeyValueCatalog`` backed by Consul. ``closed`` closes the connections of ``servers``."""
+    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Consul. ``closed`` closes the connections."""
 
     def __init__(
         self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None
@@ -57,11 +58,16 @@ class Consul:
         self._closed = closed
         self._headers = {b"X-Consul-Token": str(section.token).encode()} if section.token else {}
         self._id = ""
+        self._kept: Record | None = None
         self._filtered: set[str] = set()
         """The services whose latest result was filtered by ACLs, so that each is logged only once."""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the instances of ``service`` whose checks pass."""
+        return instances_in(await self.records(service))
+
+    async def records(self, service: str) -> list[Record]:
+        """List the instances of ``service`` whose checks pass, with their metadata."""
         answer = await self._servers.ask(b"GET", f"/v1/health/service/{service}?passing=true", self._headers)
         if answer.headers.getRawHeaders("X-Consul-Results-Filtered-By-ACLs") != ["true"]:
             self._filtered.discard(service)
@@ -72,22 +78,28 @@ class Consul:
                 "node:read for the nodes that run it",
                 service=service,
             )
-        return [each for row in decoded(answer, list[_Health]) if (each := _instance(row))]
+        return [each for row in decoded(answer, list[_Health]) if (each := _record(row))]
 
     async def register(self, service: str, instance: Instance) -> None:
         """Renew the instance's check, or register the instance if the agent does not know it."""
+        await self.keep(service, record_of(instance))
+
+    async def keep(self, service: str, record: Record) -> None:
+        """Renew the check, or register ``record`` if it has changed or the agent does not know it."""
         ask = self._servers.ask
-        if self._id:
+        if self._id and record == self._kept:
             path = f"/v1/agent/check/pass/service:{self._id}"
             if (await ask(b"PUT", path, self._headers, also=UNKNOWN_CHECK)).status not in UNKNOWN_CHECK:
                 return
-        host, port = host_and_port(instance.address)
+        host, port = host_and_port(record.address)
         name = f"{service}-{host}-{port}"
         check = {"TTL": f"{self._section.ttl_s:g}s", "Status": "passing", "DeregisterCriticalServiceAfter": GONE_AFTER}
-        meta = {key: value for key, value in (("zone", instance.zone), ("region", instance.region)) if value}
-        entry = {"ID": name, "Name": service, "Address": host, "Port": port, "Meta": meta, "Check": check}
-        await ask(b"PUT", "/v1/agent/service/register", self._headers, entry)
-        self._id = name
+        # Consul rejects a passing weight of 0, so such an instance is marked as draining instead.
+        meta = record.metadata if record.weight else record.metadata | {"draining": "true"}
+        weights = {"Passing": max(1, min(record.weight, CONSUL_WEIGHT_MAX)), "Warning": 1}
+        entry = {"ID": name, "Name": service, "Address": host, "Port": port, "Meta": meta, "Weights": weights}
+        await ask(b"PUT", "/v1/agent/service/register", self._headers, entry | {"Check": check})
+        self._id, self._kept = name, record
 
     async def withdraw(self) -> None:
         """Deregister this node's instance, if it is registered."""
@@ -107,10 +119,6 @@ class Consul:
             await self._closed()
 
 
-def _instance(row: _Health) -> Instance | None:
-    service, meta = row.service, row.service.meta or {}
-    return instance_at(
-        service.address or row.node.address, service.port,
-        weight=max(0, min(WEIGHT_MAX, (service.weights or _Weights()).passing)),
-        zone=meta.get("zone", ""), region=meta.get("region", ""), draining=meta.get("draining") == "true",
-    )  # fmt: skip
+def _record(row: _Health) -> Record | None:
+    service, weights = row.service, row.service.weights or _Weights()
+    return record_at(service.address or row.node.address, service.port, weights.passing, service.meta)

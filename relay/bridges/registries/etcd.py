@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, instance_in
+from relay.bridges.registries.base import Instance, Record, instances_in, record_of
 from relay.bridges.registries.http_client import RegistryServers, decoded
 from relay.config.registry import Registry
 from relay.errors import Unavailable
@@ -45,7 +45,7 @@ class _Token(msgspec.Struct):
 
 
 class Etcd:
-    """A ``KeyValueCatalog`` backed by etcd. ``closed`` closes the connections of ``servers``."""
+    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by etcd. ``closed`` closes the connections of ``servers``."""
 
     def __init__(
         self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None
@@ -59,28 +59,28 @@ class Etcd:
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the instances of ``service``, skipping invalid entries."""
-        return [each for value in await self.values(service) if (each := instance_in(value))]
+        return instances_in(await self.records(service))
 
-    async def values(self, service: str) -> list[bytes]:
+    async def records(self, service: str) -> list[Record]:
         """Return the raw values registered under ``service``."""
         start = f"{self._section.prefix}/{service}/".encode()
         asked = {"key": start, "range_end": start[:-1] + b"0", "limit": self._section.instances_max}
         found = await self._call("kv/range", asked, _Range)
-        return [pair.value for pair in found.kvs]
+        return [Record(value=pair.value) for pair in found.kvs]
 
     async def register(self, service: str, instance: Instance) -> None:
         """Register ``instance``, or renew its lease."""
-        await self.keep(service, instance.address, msgspec.json.encode(instance))
+        await self.keep(service, record_of(instance))
 
-    async def keep(self, service: str, id_: str, value: bytes) -> None:
-        """Register a raw ``value`` under ``service`` and ``id_``, or renew its lease."""
-        lease = self._lease
+    async def keep(self, service: str, record: Record) -> None:
+        """Register the value of ``record`` under ``service`` and its ID, or renew its lease."""
+        lease, value = self._lease, record.value
         if not (lease and (await self._call("lease/keepalive", {"ID": lease}, _KeepAlive)).result.ttl):
             self._lease = ""
             lease = (await self._call("lease/grant", {"TTL": math.ceil(self._section.ttl_s)}, _Lease)).id
         elif value == self._kept:
             return
-        key = f"{self._section.prefix}/{service}/{id_}".encode()
+        key = f"{self._section.prefix}/{service}/{record.id}".encode()
         await self._call("kv/put", {"key": key, "value": value, "lease": lease}, object)
         self._lease, self._kept = lease, value
 

@@ -110,13 +110,14 @@ class RegistryServers:
     async def ask(
         self, method: bytes, path: str, headers: dict[bytes, bytes], body: object = None, also: Sequence[int] = ()
     ) -> FetchResponse:
-        """Send ``body`` as JSON and return the response.
+        """Send ``body``, as JSON unless it is bytes, and return the response.
 
         Raises ``Unavailable`` unless the status is 200 or is listed in ``also``.
         """
         url = self._urls[0]
+        content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
         try:
-            answer = await self._send(method, url + path, headers, None if body is None else msgspec.json.encode(body))
+            answer = await self._send(method, url + path, headers, content)
         except FetchFailed as error:
             why = _why(error)
         else:

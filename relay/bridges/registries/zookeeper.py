@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-import msgspec
 from kazoo.client import KazooClient
 from kazoo.exceptions import KazooException, NoNodeError
 from kazoo.retry import KazooRetry
@@ -17,13 +16,13 @@ from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherRes
 from twisted.internet.threads import deferToThreadPool
 from twisted.python.failure import Failure
 
-from relay.bridges.registries.base import Instance, instance_in
+from relay.bridges.registries.base import Instance, Record, instances_in, record_of
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 
 
 class ZooKeeper:
-    """A ``ServiceCatalog`` backed by ZooKeeper. With a username, its znodes are read-only for everyone else."""
+    """A ``RecordCatalog`` backed by ZooKeeper. With a username, its znodes are read-only for everyone else."""
 
     def __init__(self, section: Registry, reactor: Any) -> None:
         self._section = section
@@ -42,6 +41,10 @@ class ZooKeeper:
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the instances of ``service``, skipping invalid entries."""
+        return instances_in(await self.records(service))
+
+    async def records(self, service: str) -> list[Record]:
+        """Return the data of the znodes under ``service``."""
         client, path = await self._ready(), f"{self._section.prefix}/{service}"
         names = sorted(await self._result(client.get_children_async(path)) or ())[: self._section.instances_max]
         reads = gatherResults([self._result(client.get_async(f"{path}/{each}")) for each in names], consumeErrors=True)
@@ -49,20 +52,25 @@ class ZooKeeper:
             found = await reads
         except FirstError as error:
             error.subFailure.raiseException()
-        return [each for read in found if read and (each := instance_in(read[0] or b""))]
+        return [Record(value=read[0] or b"") for read in found if read]
 
     async def register(self, service: str, instance: Instance) -> None:
         """Create the instance's znode, unless this session already owns it."""
+        await self.keep(service, record_of(instance))
+
+    async def keep(self, service: str, record: Record) -> None:
+        """Create the znode of ``record``, or update its data if this session owns it and it has changed."""
         client = await self._ready()
-        path = self._path = f"{self._section.prefix}/{service}/{instance.address}"
-        there = await self._result(client.exists_async(path))
+        path = self._path = f"{self._section.prefix}/{service}/{record.id}"
+        value, there = await self._result(client.get_async(path)) or (b"", None)
         if there is not None and there.ephemeralOwner == (client.client_id or (0,))[0]:
+            if value != record.value:
+                await self._result(client.set_async(path, record.value))
             return
         if there is not None:  # left by an earlier process whose session has not expired yet
             await self._result(client.delete_async(path))
-        value = msgspec.json.encode(instance)
         await self._result(client.ensure_path_async(path.rpartition("/")[0]))
-        await self._result(client.create_async(path, value, acl=self._acl, ephemeral=True))
+        await self._result(client.create_async(path, record.value, acl=self._acl, ephemeral=True))
 
     async def withdraw(self) -> None:
         """Delete this node's znode, if connected."""

@@ -17,7 +17,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.bridges.outbox.fair_share import FairShare, client_of
-from relay.bridges.registries.base import Poller, ServiceCatalog
+from relay.bridges.registries.base import Poller, ServiceDirectory
 from relay.bridges.services.balancer import InstanceBalancer, InstanceState
 from relay.config.registry import OutsideService, Registry
 from relay.core.sessions.session import Session
@@ -63,7 +63,7 @@ class ServiceProvider:
     """Discovers, health-checks and calls the instances of one service. ``outcomes`` counts calls by result."""
 
     def __init__(
-        self, service: OutsideService, registry: Registry, catalog: ServiceCatalog, calls: ServiceClient, clock: Any
+        self, service: OutsideService, registry: Registry, catalog: ServiceDirectory, calls: ServiceClient, clock: Any
     ) -> None:
         # ``clock`` provides IReactorTime.
         self.name = service.name

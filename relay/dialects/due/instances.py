@@ -38,9 +38,10 @@ class Route(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Instance(msgspec.Struct, omit_defaults=True):
-    """A registry record of a gateway or node.
+    """A registry record of a gateway, node or mesh instance.
 
-    ``name`` and ``kind`` are ``gate`` or ``node``. A user is bound to at most one node per ``alias``.
+    ``name`` and ``kind`` are ``gate``, ``node`` or ``mesh``. A user is bound to at most one node per ``alias``. Only a
+    mesh instance has ``services``.
     """
 
     id: str
@@ -52,6 +53,7 @@ class Instance(msgspec.Struct, omit_defaults=True):
     events: list[int] = []
     routes: list[Route] = []
     weight: int = 0
+    services: list[str] = []
 
     @property
     def address(self) -> tuple[str, int]:

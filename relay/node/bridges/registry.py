@@ -15,10 +15,11 @@ from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from relay.bridges.registries.base import Poller, ServiceCatalog, servers_of
+from relay.bridges.registries.base import Poller, RecordCatalog, ServiceCatalog, ServiceDirectory, servers_of
 from relay.bridges.registries.http_client import RegistryHttpClient, RegistryServers, authorities
 from relay.bridges.registries.kubernetes import Kubernetes
 from relay.bridges.registries.node_discovery import CatalogNodeDiscovery
+from relay.bridges.registries.servicecomb import ServiceComb
 from relay.bridges.services.http_client import HttpServiceClient
 from relay.bridges.services.provider import ServiceClient, ServiceProvider
 from relay.config.registry import ACCOUNT, OutsideService, Registry
@@ -34,7 +35,7 @@ LOOKING: Final = "polling the registry for configuration"
 
 
 class RegistryService(NodeService):
-    """Uses etcd, Consul, ZooKeeper or Kubernetes. Runs when the ``registry`` section is configured."""
+    """Uses a service registry. Runs when the ``registry`` section is configured."""
 
     def __init__(self, node: NodeServices) -> None:
         section = node.config.registry
@@ -45,7 +46,8 @@ class RegistryService(NodeService):
         hub = node[CoreService].hub
         self._providers = []
         for service in section.services:
-            provider = ServiceProvider(service, section, catalog, calls_for(service, reactor), reactor)
+            directory = _directory_for(service, section, catalog)
+            provider = ServiceProvider(service, section, directory, calls_for(service, reactor), reactor)
             for name in (each.name for each in service.procedures if each.name in hub.local):
                 raise ConfigError(f"registry.services: {name} is already provided by a handler or another service")
             hub.provide({each.name: provider for each in service.procedures})
@@ -111,16 +113,31 @@ def catalog_for(
     servers = RegistryServers(servers_of(section, os.environ), client.send)
     if section.kind == "kubernetes":
         return Kubernetes(section, servers, client.close, Path(account))
+    if section.kind == "servicecomb":
+        return ServiceComb(section, servers, client.close)
     return WITH_KEYS[section.kind](section, servers, client.close)
 
 
+def _directory_for(service: OutsideService, section: Registry, catalog: ServiceCatalog) -> ServiceDirectory:
+    if not service.due_mesh:
+        return catalog
+    from relay.node.compat.due.registry import DueRegistry  # only needed with due
+
+    assert isinstance(catalog, RecordCatalog)
+    return DueRegistry(catalog, section.kind)
+
+
 def calls_for(service: OutsideService, reactor: Any) -> ServiceClient:
-    """Create the HTTP or gRPC client for an external service. Raise ``ConfigError`` if its CA cannot be loaded."""
+    """Create the client for an external service. Raise ``ConfigError`` if its CA cannot be loaded."""
     trust = authorities(service.ca, "registry.services.ca")
     if service.protocol == "grpc":
         from relay.bridges.services.grpc_client import GrpcServiceClient  # imported lazily: requires h2
 
         return GrpcServiceClient(service, trust, reactor)
+    if service.protocol == "rpcx":
+        from relay.bridges.services.rpcx_client import RpcxServiceClient  # only needed with rpcx
+
+        return RpcxServiceClient(service, trust, reactor)
     return HttpServiceClient(
         RegistryHttpClient(reactor, trust, service.timeout_s, service.reply_bytes_max), service.tls
     )

@@ -1,4 +1,4 @@
-"""Loads the configuration from a key in etcd or Consul (``registry.config_key``).
+"""Loads the configuration from a key in etcd, Consul or Nacos (``registry.config_key``).
 
 The key is read at start-up and every ``look_s`` seconds, and copied to a file in the data directory. That copy is
 loaded as a layer below the node's own configuration file. If the node rejects it, the previous copy is restored.
@@ -18,6 +18,7 @@ from relay.bridges.registries.base import KeyValueCatalog
 from relay.bridges.registries.consul import Consul
 from relay.bridges.registries.etcd import Etcd
 from relay.bridges.registries.http_client import RegistryServers, blocking
+from relay.bridges.registries.nacos import Nacos
 from relay.config import Config
 from relay.config.loader.load import central_copy
 from relay.config.registry import Registry
@@ -28,7 +29,7 @@ from relay.util.coroutines import run
 
 log = Logger(namespace="relay.registry")
 
-WITH_KEYS: Final[Mapping[str, type[Etcd] | type[Consul]]] = {"etcd": Etcd, "consul": Consul}
+WITH_KEYS: Final[Mapping[str, type[Etcd | Consul | Nacos]]] = {"etcd": Etcd, "consul": Consul, "nacos": Nacos}
 
 
 class RemoteConfig:

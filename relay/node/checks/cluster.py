@@ -155,10 +155,10 @@ def check_registry(config: Config) -> Iterator[str]:
         yield "registry.token: expected printable ASCII without spaces"
     if not re.fullmatch(r"[A-Za-z0-9._:-]*", registry.host):
         yield "registry.host: expected an address or a name, without a port"
-    if registry.config_key and registry.kind not in ("etcd", "consul"):
-        yield "registry.config_key: only etcd and Consul hold a node's configuration"
-    elif registry.config_key and not registry.config_key.lower().endswith((".yaml", ".yml", ".json", ".toml")):
-        yield "registry.config_key: expected a name that ends in .yaml, .json or .toml"
+    if registry.config_key and registry.kind not in ("etcd", "consul", "nacos"):
+        yield "registry.config_key: only etcd, Consul and Nacos hold a node's configuration"
+    elif registry.config_key and not registry.config_key.lower().endswith((".yaml", ".yml", ".json", ".toml", ".xml")):
+        yield "registry.config_key: expected a name that ends in .yaml, .json, .toml or .xml"
     yield from _services(registry)
 
 
@@ -167,7 +167,11 @@ def _services(registry: Registry) -> Iterator[str]:
         key = f"registry.services[{index}]"
         if service.protocol == "grpc" and find_spec("h2") is None:
             yield f"{key}.protocol: h2 is not installed; {install_hint('grpc')}"
+        if service.due_mesh and registry.kind == "kubernetes":
+            yield f"{key}.due_mesh: due cannot register in Kubernetes; choose another registry.kind"
         for number, procedure in enumerate(service.procedures):
+            if service.protocol == "rpcx" and not re.fullmatch(r"/.+/[^/]+", procedure.path):
+                yield f"{key}.procedures[{number}].path: expected /SERVICE/METHOD, such as /Greeter/Hello"
             try:
                 check_name(procedure.name)
             except BadName as error:

@@ -1,29 +1,29 @@
 """The service that joins relay to a cluster of the "due" game server framework.
 
 A due cluster consists of gates (gateways) and nodes (back-end servers), and relay can take either role. This service
-accepts connections (links) from the other instances and registers relay in etcd. It also tracks the state that relay
-reports to them: ``work``, ``busy``, ``hang`` or ``shut``.
+accepts connections (links) from the other instances and adds relay to the registry. It also tracks the state that
+relay reports to them: ``work``, ``busy``, ``hang`` or ``shut``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final
 
-import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.logger import Logger
 
-from relay.bridges.registries.base import Poller
-from relay.bridges.registries.etcd import Etcd
+from relay.bridges.registries.base import Poller, RecordCatalog
+from relay.bridges.registries.node_discovery import RENEWALS
 from relay.config import Config, Listener
 from relay.config.addresses import host_and_port
 from relay.dialects.due import link
 from relay.dialects.due.frames import form_of
-from relay.dialects.due.instances import Instance, endpoint_of, instance_in, instance_of
+from relay.dialects.due.instances import Instance, endpoint_of, instance_of
 from relay.dialects.due.link import Request
 from relay.errors import ConfigError, Unavailable
 from relay.interfaces.problems import Problem
@@ -34,6 +34,7 @@ from relay.node.compat.due.links import HANDSHAKE_SEQ, DueLinkFactory, IncomingL
 from relay.node.compat.due.locator import Locator
 from relay.node.compat.due.node import RemoteClients
 from relay.node.compat.due.peers import Peers
+from relay.node.compat.due.registry import DueRegistry
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.protocols.listener_context import ListenerContext
@@ -79,13 +80,17 @@ class DueService(NodeService):
                 gate.addresses,
             )  # fmt: skip
             self._role = RemoteClients(core.hub, core.access, self._peers, self._listener_context)
-        self._registry: Etcd | None = None
-        self._looking: Poller | None = None
-        if config.registry is not None and config.registry.kind == "etcd":
-            catalog = catalog_for(config.registry, reactor)
-            assert isinstance(catalog, Etcd)
-            self._registry = catalog
-            self._looking = Poller("looking for instances of due", self._look, config.registry.look_s, reactor)
+        self._catalog: RecordCatalog | None = None
+        self._pollers: list[Poller] = []
+        if (settings := config.registry) is not None and settings.kind != "kubernetes":
+            catalog = catalog_for(settings, reactor)
+            assert isinstance(catalog, RecordCatalog)
+            self._catalog, registry = catalog, DueRegistry(catalog, settings.kind)
+            renew_s = min(settings.look_s, settings.ttl_s / RENEWALS)
+            self._pollers = [
+                Poller("looking for instances of due", partial(self._look, registry), settings.look_s, reactor),
+                Poller("registering with due", partial(self._register, registry), renew_s, reactor),
+            ]
 
     def startService(self) -> None:
         """Listen for links and start discovering due instances."""
@@ -96,9 +101,10 @@ class DueService(NodeService):
         except CannotListenError as error:
             raise ConfigError(f"due_cluster.address: cannot listen there: {error.socketError}") from None
         self._use([])
-        for each in (self._locator, self._looking):
-            if each is not None:
-                each.start()
+        if self._locator is not None:
+            self._locator.start()
+        for each in self._pollers:
+            each.start()
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new limits and timing."""
@@ -143,26 +149,27 @@ class DueService(NodeService):
         if self._peers.use([*registered, *map(instance_of, self._section.peers)]):
             self._role.peers_changed()
 
-    async def _look(self) -> None:
-        """Refresh the peers and this node's registration. If the registry fails, the peers stay unchanged."""
-        assert self._registry is not None
+    async def _look(self, registry: DueRegistry) -> None:
+        """Refresh the peers. If the registry fails, they stay unchanged."""
+        self._use(await registry.members("node" if self._section.role == "gate" else "gate"))
+
+    async def _register(self, registry: DueRegistry) -> None:
         role, at = self._section.role, self.port.getHost()
-        values = await self._registry.values("node" if role == "gate" else "gate")
-        self._use([each for value in values if (each := instance_in(value))])
         own = Instance(
             self._id, endpoint_of(at.host, at.port), role, role, ALIAS, self._state, list(self._role.events),
             self._role.routes(), 1,
         )  # fmt: skip
-        await self._registry.keep(role, self._id, msgspec.json.encode(own))
+        await registry.register(own)
 
     async def _leave(self) -> None:
-        if self._registry is not None and self._looking is not None:
-            self._looking.stop()
+        for poller in self._pollers:
+            poller.stop()
+        if self._catalog is not None:
             try:
-                await self._registry.withdraw()
+                await self._catalog.withdraw()
             except Unavailable as error:
                 log.warn("this node stays in due's registry for registry.ttl_s: {error}", error=str(error))
-            await self._registry.close()
+            await self._catalog.close()
         if self.port is not None:
             for each in list(self._links.incoming):
                 each.transport.abortConnection()

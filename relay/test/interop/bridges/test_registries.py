@@ -17,7 +17,7 @@ from twisted.internet.ssl import PrivateCertificate
 from twisted.protocols.tls import TLSMemoryBIOFactory
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bridges.registries.base import Instance, ServiceCatalog, instance_in
+from relay.bridges.registries.base import Instance, Record, ServiceCatalog, instance_in
 from relay.client.aio import connect
 from relay.config import Config
 from relay.config.loader.load import load
@@ -62,10 +62,12 @@ class Entries(SynchronousTestCase):
     def test_invalid_settings_are_reported(self):
         """Of the section."""
         own = OutsideService(name="s", procedures=(ServiceProcedure(name="$raft.put", path="/"),))
+        rpcx = OutsideService(name="s", protocol="rpcx", procedures=(ServiceProcedure(name="a", path="/Hello"),))
         for settings, part in (
             ({"kind": "etcd", "servers": ("etcd:2379",)}, "expected a URL"),
             ({"kind": "zookeeper", "servers": ("http://zk",)}, "HOST:PORT"),
-            ({"kind": "kubernetes", "config_key": "a.yaml"}, "only etcd and Consul"),
+            ({"kind": "kubernetes", "config_key": "a.yaml"}, "only etcd, Consul and Nacos"),
+            ({"kind": "etcd", "services": (rpcx,)}, "expected /SERVICE/METHOD"),
             ({"kind": "etcd", "config_key": "a"}, "ends in"),
             ({"kind": "etcd", "username": "u"}, "needs a password"),
             ({"kind": "consul", "token": "two\nlines"}, "registry.token"),
@@ -110,11 +112,16 @@ class Real(WithServers):
 
     async def life(self) -> None:
         """Registered, renewed, withdrawn; gone when it is not renewed; there again after the server was."""
-        first, second, brief = self.catalog(), self.catalog(), self.catalog(ttl_s=2)
+        writer, first, second, brief = self.catalog(), self.catalog(), self.catalog(), self.catalog(ttl_s=2)
         await self.shows(first)
         self.renewed = {first: FIRST, second: SECOND}
         await self.answered(partial(self.catalog().register, "relay2", Instance("other:1")))
         await self.shows(second, FIRST, SECOND)
+        for state in ("work", "hang"):
+            record = Record("a", "10.0.0.3:1", value=state.encode(), metadata={"state": state})
+            await self.answered(partial(writer.keep, "other", record))
+            (found,) = await self.answered(partial(second.records, "other"))
+            self.assertEqual(found.value.decode() or found.metadata["state"], state)
         del self.renewed[second]
         await self.answered(second.withdraw)
         await self.shows(second, FIRST)
@@ -170,9 +177,9 @@ class Real(WithServers):
         async def more() -> None:
             entry = {"Name": "relay", "ID": "x", "Port": 9, "Weights": {"Passing": 5, "Warning": 1}}
             self.server.ask("PUT", "/v1/agent/service/register", entry | {"Meta": {"draining": "true"}})
-            await self.shows(self.catalogs[0], FIRST, Instance("127.0.0.1:9", 5, draining=True))
+            await self.shows(self.catalogs[1], FIRST, Instance("127.0.0.1:9", 5, draining=True))
             self.server.ask("PUT", "/v1/agent/service/maintenance/x?enable=true")
-            await self.shows(self.catalogs[0], FIRST)
+            await self.shows(self.catalogs[1], FIRST)
 
         self.run_all(self.life, more)
         self.starts()

@@ -1,0 +1,150 @@
+"""Service discovery and configuration with Nacos, through version 1 of its HTTP API.
+
+An instance is an ephemeral instance that the node renews with heartbeats. Its metadata may contain ``zone``, ``region``
+and ``draining``. A configuration key is a data ID in the configured group.
+
+Source: https://nacos.io/docs/v1/open-api/.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Annotated, Final
+from urllib.parse import urlencode
+
+import msgspec
+
+from relay.bridges.registries.base import Instance, Record, instances_in, record_at, record_of
+from relay.bridges.registries.http_client import RegistryServers, decoded
+from relay.config.addresses import host_and_port
+from relay.config.registry import Registry
+from relay.errors import Unavailable
+from relay.util.http_fetch import FetchResponse
+
+DEFAULT_GROUP: Final = "DEFAULT_GROUP"
+DEFAULT_CLUSTER: Final = "DEFAULT"
+INSTANCE: Final = "/v1/ns/instance"
+NOT_FOUND: Final = 404
+UNKNOWN_INSTANCE: Final = 20404
+"""The code in the response to a heartbeat for an instance that has expired."""
+NACOS_WEIGHT_MAX: Final = 10_000
+WEIGHT_SCALE: Final = 100
+"""Converts fractional weights, which start at 0.01, to whole numbers with the same ratios."""
+
+
+class _Host(msgspec.Struct):
+    ip: str
+    port: int
+    weight: Annotated[float, msgspec.Meta(ge=0, le=NACOS_WEIGHT_MAX)] = 1.0
+    healthy: bool = True
+    enabled: bool = True
+    metadata: dict[str, str] | None = None
+
+
+class _Hosts(msgspec.Struct):
+    hosts: list[_Host]
+
+
+class _Beat(msgspec.Struct):
+    code: int
+
+
+class _Token(msgspec.Struct, rename="camel"):
+    access_token: str
+
+
+class Nacos:
+    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Nacos. ``closed`` closes the connections of ``servers``."""
+
+    def __init__(
+        self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None
+    ) -> None:
+        self._section = section
+        self._servers = servers
+        self._closed = closed
+        self._group = section.group or DEFAULT_GROUP
+        self._token = ""
+        self._kept: tuple[str, Record] | None = None
+
+    async def instances(self, service: str, port_name: str) -> list[Instance]:
+        """List the healthy, enabled instances of ``service``."""
+        return instances_in(await self.records(service))
+
+    async def records(self, service: str) -> list[Record]:
+        """List the healthy, enabled instances of ``service``, with their metadata."""
+        query = self._service(service) | {"clusters": self._section.cluster, "healthyOnly": "false"}
+        hosts = decoded(await self._call(b"GET", f"{INSTANCE}/list", query), _Hosts).hosts
+        usable = [each for each in hosts if each.healthy and each.enabled]
+        scale = 1 if all(each.weight.is_integer() for each in usable) else WEIGHT_SCALE
+        found = (record_at(each.ip, each.port, round(each.weight * scale), each.metadata) for each in usable)
+        return [each for each in found if each]
+
+    async def register(self, service: str, instance: Instance) -> None:
+        """Register ``instance``, or send its heartbeat."""
+        await self.keep(service, record_of(instance))
+
+    async def keep(self, service: str, record: Record) -> None:
+        """Send a heartbeat, and register ``record`` if it has changed or the server does not know it."""
+        identity = self._identity(service, record)
+        if self._kept == (service, record):
+            beat = decoded(await self._call(b"PUT", f"{INSTANCE}/beat", identity), _Beat)
+            if beat.code != UNKNOWN_INSTANCE:
+                return
+        ttl_ms = round(self._section.ttl_s * 1000)
+        metadata = record.metadata | {
+            "preserved.heart.beat.interval": str(ttl_ms // 2),
+            "preserved.heart.beat.timeout": str(ttl_ms),
+            "preserved.ip.delete.timeout": str(ttl_ms),
+        }
+        details = {"weight": min(record.weight, NACOS_WEIGHT_MAX), "metadata": msgspec.json.encode(metadata)}
+        await self._call(b"POST", INSTANCE, identity | details)
+        self._kept = (service, record)
+
+    async def withdraw(self) -> None:
+        """Deregister this node's instance, if it is registered."""
+        kept, self._kept = self._kept, None
+        if kept is not None:
+            await self._call(b"DELETE", INSTANCE, self._identity(*kept))
+
+    async def read(self, key: str) -> bytes | None:
+        """Return the configuration with the data ID ``key``, or None if it does not exist."""
+        query = {"dataId": key, "group": self._group, "tenant": self._section.namespace}
+        answer = await self._call(b"GET", "/v1/cs/configs", query, also=(NOT_FOUND,))
+        return None if answer.status == NOT_FOUND else answer.body
+
+    async def close(self) -> None:
+        """Close all connections."""
+        if self._closed is not None:
+            await self._closed()
+
+    def _service(self, service: str) -> dict[str, object]:
+        return {"serviceName": f"{self._group}@@{service}", "namespaceId": self._section.namespace or "public"}
+
+    def _identity(self, service: str, record: Record) -> dict[str, object]:
+        host, port = host_and_port(record.address)
+        cluster = self._section.cluster or DEFAULT_CLUSTER
+        return self._service(service) | {"ip": host, "port": port, "clusterName": cluster, "ephemeral": "true"}
+
+    async def _call(
+        self, method: bytes, path: str, parameters: Mapping[str, object], also: Sequence[int] = ()
+    ) -> FetchResponse:
+        section = self._section
+        if section.username and not self._token:
+            login = {"username": section.username, "password": str(section.password)}
+            self._token = decoded(await self._request(b"POST", "/v1/auth/users/login", login), _Token).access_token
+        try:
+            return await self._request(method, path, parameters, also)
+        except Unavailable:
+            self._token = ""  # it may have expired
+            raise
+
+    async def _request(
+        self, method: bytes, path: str, parameters: Mapping[str, object], also: Sequence[int] = ()
+    ) -> FetchResponse:
+        token = {"accessToken": self._token} if self._token else {}
+        if method != b"POST":
+            return await self._servers.ask(method, f"{path}?{urlencode({**parameters, **token})}", {}, also=also)
+        # Metadata can exceed the server's limit on the length of a URL, and passwords must stay out of access logs.
+        form = {b"Content-Type": b"application/x-www-form-urlencoded"}
+        target = f"{path}?{urlencode(token)}" if token else path
+        return await self._servers.ask(method, target, form, urlencode(parameters).encode(), also)

@@ -1,0 +1,166 @@
+"""Service discovery with the Apache ServiceComb service center, through version 4 of its HTTP API.
+
+A service is a microservice of the configured application, in any version. An instance is renewed with heartbeats. Its
+properties may contain ``weight``, ``zone``, ``region`` and ``draining``.
+
+Source: docs/openapi/v4.yaml in https://github.com/apache/servicecomb-service-center.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+from urllib.parse import quote, urlencode, urlsplit
+
+import msgspec
+
+from relay.bridges.registries.base import Instance, Record, instances_in, record_at, record_of
+from relay.bridges.registries.http_client import RegistryServers, decoded
+from relay.config.addresses import host_and_port
+from relay.config.registry import Registry
+from relay.errors import Unavailable
+from relay.util.http_fetch import FetchResponse
+
+DEFAULT: Final = "default"
+"""The default domain, project and application."""
+VERSION: Final = "1.0.0"
+"""The version of the microservices that relay creates."""
+BAD_REQUEST: Final = 400
+NOT_FOUND_CODES: Final = ("400012", "400017")
+"""The error codes for a microservice and an instance that do not exist. Both come with the status 400."""
+MISSED_HEARTBEATS: Final = 3
+HOST_NAME_MAX: Final = 64
+
+
+class _DataCenter(msgspec.Struct, rename="camel"):
+    region: str = ""
+    available_zone: str = ""
+
+
+class _Instance(msgspec.Struct, rename="camel"):
+    endpoints: list[str] = []
+    status: str = "UP"
+    properties: dict[str, str] | None = None
+    data_center_info: _DataCenter | None = None
+
+
+class _Instances(msgspec.Struct):
+    instances: list[_Instance] | None = None
+
+
+class _CreatedService(msgspec.Struct, rename="camel"):
+    service_id: str
+
+
+class _CreatedInstance(msgspec.Struct, rename="camel"):
+    instance_id: str
+
+
+class _Error(msgspec.Struct, rename="camel"):
+    error_code: str
+    error_message: str = ""
+    detail: str = ""
+
+
+class _Token(msgspec.Struct):
+    token: str
+
+
+class ServiceComb:
+    """A ``RecordCatalog`` backed by a service center. ``closed`` closes the connections of ``servers``."""
+
+    def __init__(self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]]) -> None:
+        self._section = section
+        self._servers = servers
+        self._closed = closed
+        self._application = section.group or DEFAULT
+        self._token = ""
+        self._path = ""
+        """The path of this node's instance, or "" if it is not registered."""
+        self._properties: dict[str, str] = {}
+
+    async def instances(self, service: str, port_name: str) -> list[Instance]:
+        """List the instances that are ``UP``, each at its first endpoint with the scheme ``port_name``, if given."""
+        return instances_in(await self.records(service, port_name))
+
+    async def records(self, service: str, scheme: str = "") -> list[Record]:
+        """List the instances that are ``UP``, with their properties."""
+        query = urlencode({"appId": self._application, "serviceName": service, "version": "0+"})
+        answer = await self._if_exists(b"GET", f"/instances?{query}")
+        rows = () if answer is None else decoded(answer, _Instances).instances or ()
+        return [each for row in rows if row.status == "UP" and (each := _record(row, scheme))]
+
+    async def register(self, service: str, instance: Instance) -> None:
+        """Register ``instance``, or send its heartbeat."""
+        await self.keep(service, record_of(instance))
+
+    async def keep(self, service: str, record: Record) -> None:
+        """Send a heartbeat and any changed properties, or register ``record`` if the server does not know it."""
+        properties = {"weight": str(record.weight)} | record.metadata
+        if not self._path or await self._if_exists(b"PUT", f"{self._path}/heartbeat") is None:
+            self._path = await self._create(service, record.address, properties)
+        elif properties != self._properties:
+            await self._call(b"PUT", f"{self._path}/properties", {"properties": properties})
+        self._properties = properties
+
+    async def withdraw(self) -> None:
+        """Deregister this node's instance, if it is registered."""
+        path, self._path = self._path, ""
+        if path:
+            await self._if_exists(b"DELETE", path)
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await self._closed()
+
+    async def _create(self, service: str, address: str, properties: dict[str, str]) -> str:
+        """Register an instance and return its path. Creating a microservice that exists only returns its ID."""
+        microservice = {"appId": self._application, "serviceName": service, "version": VERSION}
+        created = decoded(await self._call(b"POST", "/microservices", {"service": microservice}), _CreatedService)
+        path = f"/microservices/{quote(created.service_id, safe='')}/instances"
+        interval_s = math.ceil(self._section.ttl_s / (MISSED_HEARTBEATS + 1))
+        instance = {
+            "hostName": host_and_port(address)[0][:HOST_NAME_MAX], "endpoints": [f"tcp://{address}"], "status": "UP",
+            "properties": properties,
+            "healthCheck": {"mode": "push", "interval": interval_s, "times": MISSED_HEARTBEATS},
+        }  # fmt: skip
+        id_ = decoded(await self._call(b"POST", path, {"instance": instance}), _CreatedInstance).instance_id
+        return f"{path}/{quote(id_, safe='')}"
+
+    async def _if_exists(self, method: bytes, path: str) -> FetchResponse | None:
+        """Make a request, and return None if its microservice or instance does not exist."""
+        answer = await self._call(method, path, also=(BAD_REQUEST,))
+        if answer.status != BAD_REQUEST:
+            return answer
+        error = decoded(answer, _Error)
+        if error.error_code not in NOT_FOUND_CODES:
+            raise Unavailable(f"ServiceComb: error {error.error_code}, {error.detail or error.error_message!r}")
+        return None
+
+    async def _call(self, method: bytes, path: str, body: object = None, also: Sequence[int] = ()) -> FetchResponse:
+        section = self._section
+        headers = {b"X-Domain-Name": DEFAULT.encode(), b"Content-Type": b"application/json"}
+        if section.username and not self._token:
+            login = {"name": section.username, "password": str(section.password)}
+            self._token = decoded(await self._servers.ask(b"POST", "/v4/token", headers, login), _Token).token
+        if self._token:
+            headers[b"Authorization"] = f"Bearer {self._token}".encode()
+        target = f"/v4/{section.namespace or DEFAULT}/registry{path}"
+        try:
+            return await self._servers.ask(method, target, headers, body, also)
+        except Unavailable:
+            self._token = ""  # it may have expired
+            raise
+
+
+def _record(row: _Instance, scheme: str) -> Record | None:
+    center = row.data_center_info or _DataCenter()
+    location = {name: value for name, value in (("zone", center.available_zone), ("region", center.region)) if value}
+    metadata = location | (row.properties or {})
+    endpoint = next((each for each in row.endpoints if not scheme or each.startswith(f"{scheme}://")), "")
+    try:
+        parts = urlsplit(endpoint if "//" in endpoint else f"//{endpoint}")
+        return record_at(parts.hostname or "", parts.port or 0, int(metadata.get("weight", 1)), metadata)
+    except ValueError:
+        return None

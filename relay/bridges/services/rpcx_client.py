@@ -1,0 +1,248 @@
+"""Forwards calls to services built with rpcx. The body is the encoded argument, which relay does not parse.
+
+Each instance gets one connection, on which calls are matched with their responses by sequence number::
+
+    u8 magic │ u8 version │ u8 flags │ u8 serialization │ u64 sequence │ u32 size of the rest
+    service │ method │ metadata │ payload
+
+Each part of the second line starts with its length as a u32, and so does each key and value of the metadata.
+
+Source: protocol/message.go in https://github.com/smallnest/rpcx.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Iterable
+from itertools import chain
+from struct import Struct
+from typing import Any, Final
+
+from twisted.internet import defer
+from twisted.internet.defer import Deferred
+from twisted.internet.endpoints import HostnameEndpoint, connectProtocol, wrapClientTLS
+from twisted.internet.interfaces import IHandshakeListener
+from twisted.internet.protocol import Protocol, connectionDone
+from twisted.internet.ssl import optionsForClientTLS
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay import errors
+from relay.bridges.services.provider import InstanceUnreachable
+from relay.config.addresses import host_and_port
+from relay.config.registry import OutsideService
+from relay.wire import kinds
+from relay.wire.message import Message
+
+HEADER: Final = Struct(">BBBBQI")
+LENGTH: Final = Struct(">I")
+MAGIC: Final = 0x08
+RESPONSE, HEARTBEAT, COMPRESSION, STATUS = 0x80, 0x40, 0x1C, 0x03
+"""Masks for the flags. A server compresses a response only if the request was compressed, which relay's never are."""
+SERIALIZATIONS: Final = {kinds.RAW: 0x00, kinds.JSON: 0x10, kinds.PROTOBUF: 0x20, kinds.MSGPACK: 0x30}
+ERROR_KEY: Final = b"__rpcx_error__"
+TIMEOUT_KEY: Final = b"__ServerTimeout"
+ERROR_BYTES_MAX: Final = 500
+ENVELOPE_BYTES_MAX: Final = 65_536
+"""The space that a response may use for names and metadata, in addition to ``reply_bytes_max``."""
+
+
+class RpcxServiceClient:
+    """A ``ServiceClient`` for rpcx. ``trust`` comes from ``relay.bridges.registries.http_client.authorities``."""
+
+    def __init__(self, service: OutsideService, trust: Any, reactor: Any) -> None:
+        self._service = service
+        self._trust = trust
+        self._reactor = reactor
+        self._connections: dict[str, _Connection] = {}
+
+    async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
+        """Call ``/SERVICE/METHOD``, and return the reply and its codec, which is that of the request."""
+        if message.codec not in SERIALIZATIONS:
+            raise errors.BadBody(f"{message.name} is an rpcx method: the body must be JSON, msgpack, protobuf or raw")
+        service, _, method = path[1:].encode().rpartition(b"/")
+        metadata = headers | {TIMEOUT_KEY: b"%d" % math.ceil(self._service.timeout_s * 1000)}
+        parts = _join((service, method, _join(chain(*metadata.items())), bytes(message.body)))
+        return await self._request(address, 0, SERIALIZATIONS[message.codec], parts), message.codec
+
+    async def well(self, address: str, path: str) -> bool:
+        """Return whether the instance answers a heartbeat."""
+        try:
+            await self._request(address, HEARTBEAT, 0, _join([b""] * 4))
+        except (InstanceUnreachable, errors.RelayError):
+            return False
+        return True
+
+    def keep(self, addresses: Container[str]) -> None:
+        """Gracefully close the connections to all instances not in ``addresses``."""
+        for address in [each for each in self._connections if each not in addresses]:
+            self._connections.pop(address).end()
+
+    async def close(self) -> None:
+        """Gracefully close all connections."""
+        self.keep(())
+
+    async def _request(self, address: str, flags: int, serialization: int, parts: bytes) -> bytes:
+        service = self._service
+        connection = self._connections.get(address)
+        fresh = connection is None or connection.ending
+        if connection is None or fresh:
+            connection = self._connections[address] = _Connection(service)
+        response = connection.call(flags, serialization, parts).addTimeout(service.timeout_s, self._reactor)
+        if fresh:
+            self._connect(address, connection)
+        try:
+            return await response
+        except defer.TimeoutError:
+            connection.end()  # the connection may have died silently
+            raise errors.ProviderLost("the service has not answered in time") from None
+
+    def _connect(self, address: str, connection: _Connection) -> None:
+        host, port = host_and_port(address)
+        endpoint: Any = HostnameEndpoint(self._reactor, host, port, self._service.timeout_s)
+        if self._service.tls:
+            endpoint = wrapClientTLS(optionsForClientTLS(host, self._trust), endpoint)
+        connection.connecting = connectProtocol(endpoint, connection)
+        connection.connecting.addErrback(connection.connectionLost)
+
+
+@implementer(IHandshakeListener)
+class _Connection(Protocol):
+    """A connection to one instance. Calls wait until it is established, so that they can be retried if that fails.
+
+    Attributes:
+        ending: Whether the connection has stopped accepting calls.
+    """
+
+    def __init__(self, service: OutsideService) -> None:
+        self.ending = False
+        self.connecting: Deferred[Any] | None = None
+        self._service = service
+        self._established = False
+        self._paused = False
+        self._sequence = 0
+        self._pending: dict[int, Deferred[bytes]] = {}
+        self._unsent: dict[int, bytes] = {}
+        self._buffer = bytearray()
+
+    def call(self, flags: int, serialization: int, parts: bytes) -> Deferred[bytes]:
+        """Send a request. The Deferred fires with the response's payload."""
+        sequence = self._sequence = self._sequence + 1
+        response = self._pending[sequence] = Deferred[bytes](lambda _: self._forget(sequence))
+        self._unsent[sequence] = HEADER.pack(MAGIC, 0, flags, serialization, sequence, len(parts)) + parts
+        self._flush()
+        return response
+
+    def end(self) -> None:
+        """Close the connection once its calls have finished."""
+        self.ending = True
+        self._flush()
+
+    # --- Protocol, IHandshakeListener and IPushProducer ---------------------------------------------------------------
+
+    def connectionMade(self) -> None:
+        """Send the waiting calls, unless a TLS handshake must succeed first."""
+        transport: Any = self.transport
+        transport.registerProducer(self, True)
+        self._established = not self._service.tls
+        self._flush()
+
+    def handshakeCompleted(self) -> None:
+        """Send the waiting calls."""
+        self._established = True
+        self._flush()
+
+    def pauseProducing(self) -> None:
+        """Hold back further calls, so that those that are cancelled do not pile up in the transport's buffer."""
+        self._paused = True
+
+    def resumeProducing(self) -> None:
+        """Send the calls that were held back."""
+        self._paused = False
+        self._flush()
+
+    def stopProducing(self) -> None:
+        """Do nothing; ``connectionLost`` follows."""
+
+    def dataReceived(self, data: bytes) -> None:
+        """Complete the calls whose responses have arrived."""
+        buffer = self._buffer
+        buffer += data
+        try:
+            while len(buffer) >= HEADER.size:
+                magic, _, flags, _, sequence, size = HEADER.unpack_from(buffer)
+                if magic != MAGIC:
+                    raise errors.RemoteProtocolError("the service does not speak rpcx")
+                if size > self._service.reply_bytes_max + ENVELOPE_BYTES_MAX:
+                    raise errors.RemoteProtocolError(self._too_large())
+                if len(buffer) < HEADER.size + size:
+                    break
+                parts = bytes(buffer[HEADER.size : HEADER.size + size])
+                del buffer[: HEADER.size + size]
+                if flags & RESPONSE and sequence in self._pending:
+                    self._complete(sequence, flags, _split(parts))
+        except errors.RemoteProtocolError as error:
+            buffer.clear()
+            self._fail(str(error), str(error))
+        self._flush()
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """Fail all outstanding calls."""
+        self.transport = self.connecting = None
+        self._fail(reason.getErrorMessage(), "the service has not answered")
+
+    def _complete(self, sequence: int, flags: int, parts: list[bytes]) -> None:
+        if len(parts) != 4 or flags & COMPRESSION:
+            raise errors.RemoteProtocolError("the service sent a malformed or compressed response")
+        strings, payload = _split(parts[2]), parts[3]
+        response = self._pending.pop(sequence)
+        if flags & STATUS:
+            text = dict(zip(strings[::2], strings[1::2], strict=False)).get(ERROR_KEY) or b"the call failed"
+            message = text[:ERROR_BYTES_MAX].decode("utf-8", "replace")
+            response.errback(errors.ApplicationError(message, app_code=errors.APPLICATION_CODE_MIN))
+        elif len(payload) > self._service.reply_bytes_max:
+            response.errback(errors.ProviderLost(self._too_large()))
+        else:
+            response.callback(payload)
+
+    def _too_large(self) -> str:
+        return f"the answer has more than {self._service.reply_bytes_max} bytes"
+
+    def _fail(self, if_unsent: str, if_sent: str) -> None:
+        self.ending = True
+        pending, unsent, self._pending, self._unsent = self._pending, self._unsent, {}, {}
+        for sequence, response in pending.items():
+            response.errback(InstanceUnreachable(if_unsent) if sequence in unsent else errors.ProviderLost(if_sent))
+
+    def _forget(self, sequence: int) -> None:
+        self._pending.pop(sequence, None)
+        self._unsent.pop(sequence, None)
+        self._flush()
+
+    def _flush(self) -> None:
+        """Write the waiting calls, or close the connection if it is ending and has none left."""
+        transport: Any = self.transport
+        while self._established and self._unsent and not self._paused:
+            transport.write(self._unsent.pop(next(iter(self._unsent))))
+        if self.ending and not self._pending:
+            if transport is not None:
+                transport.abortConnection()
+            elif self.connecting is not None:
+                self.connecting.cancel()
+
+
+def _join(strings: Iterable[bytes]) -> bytes:
+    """Concatenate strings, each preceded by its length."""
+    return b"".join(LENGTH.pack(len(each)) + each for each in strings)
+
+
+def _split(data: bytes) -> list[bytes]:
+    """Split length-prefixed strings. Raises ``RemoteProtocolError`` if the last one is incomplete."""
+    strings, at = [], 0
+    while at < len(data):
+        start = at + LENGTH.size
+        at = start + int.from_bytes(data[at:start])
+        if at > len(data):
+            raise errors.RemoteProtocolError("the service sent a truncated response")
+        strings.append(data[start:at])
+    return strings

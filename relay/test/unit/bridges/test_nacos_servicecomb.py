@@ -1,0 +1,140 @@
+"""Tests for the Nacos and ServiceComb registries, against stand-ins for their servers."""
+
+from __future__ import annotations
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bridges.registries.base import Instance, Record
+from relay.bridges.registries.http_client import RegistryServers
+from relay.bridges.registries.nacos import Nacos
+from relay.bridges.registries.servicecomb import ServiceComb
+from relay.config.registry import Registry
+from relay.errors import Unavailable
+from relay.test.support.servers.registry_stand_ins import NacosStandIn, ServiceCombStandIn
+
+FIRST = Instance("10.0.0.1:7400", 3, zone="a", region="north")
+SECOND = Instance("[2001:db8::2]:7400", draining=True)
+
+
+class CatalogTests:
+    """The tests that apply to both registries."""
+
+    def catalog(self, **settings):
+        section = Registry(kind=self.server.kind, ttl_s=20, **settings)
+        return self.client(section, RegistryServers(section.addresses, self.server.send), None)
+
+    def done(self, coroutine):
+        return self.successResultOf(Deferred.fromCoroutine(coroutine))
+
+    def listed(self, port_name="", **settings):
+        return self.done(self.catalog(**settings).instances("relay", port_name))
+
+    def test_instances_are_listed_until_withdrawn(self):
+        self.assertEqual(self.listed(), [])
+        first, second = self.catalog(), self.catalog()
+        self.done(first.register("relay", FIRST))
+        self.done(second.register("relay", SECOND))
+        self.done(self.catalog().register("other", Instance("other:1")))
+        self.assertEqual(self.listed(), [FIRST, SECOND])
+        self.done(first.withdraw())
+        self.assertEqual(self.listed(), [SECOND])
+        self.done(second.withdraw())
+        self.assertEqual(self.listed(), [])
+
+    def test_heartbeats_keep_an_instance_registered(self):
+        catalog = self.catalog()
+        for _ in range(3):
+            self.done(catalog.register("relay", FIRST))
+            self.server.clock.advance(19)
+        self.assertEqual((self.listed(), self.server.registrations), ([FIRST], 1))
+
+    def test_expired_instance_registers_again(self):
+        catalog = self.catalog()
+        self.done(catalog.register("relay", FIRST))
+        self.server.clock.advance(20)
+        self.assertEqual(self.listed(), [])
+        self.done(catalog.register("relay", FIRST))
+        self.assertEqual(self.listed(), [FIRST])
+
+    def test_changed_record_replaces_the_old_one(self):
+        catalog = self.catalog()
+        for state in ("work", "hang & more"):
+            self.done(catalog.keep("gate", Record("a", "10.0.0.1:1", metadata={"state": state})))
+            self.assertEqual([each.metadata["state"] for each in self.done(catalog.records("gate"))], [state])
+
+    def test_namespaces_and_groups_are_separate(self):
+        self.done(self.catalog(namespace="prod", group="game").register("relay", FIRST))
+        self.assertEqual(self.listed(namespace="prod", group="game"), [FIRST])
+        self.assertEqual(self.listed(namespace="prod") + self.listed(group="game"), [])
+
+    def test_login_is_repeated_after_the_token_expires(self):
+        self.server.password = "right & true"
+        wrong = self.catalog(username="relay", password="wrong").instances("relay", "")
+        self.assertIn("status 40", self.failureResultOf(Deferred.fromCoroutine(wrong), Unavailable).getErrorMessage())
+        catalog = self.catalog(username="relay", password="right & true")
+        self.done(catalog.register("relay", FIRST))
+        self.server.token = "second"
+        self.failureResultOf(Deferred.fromCoroutine(catalog.instances("relay", "")), Unavailable)
+        self.assertEqual(self.done(catalog.instances("relay", "")), [FIRST])
+
+    def entry(self, instance):
+        """Register an instance, and return the server's entry for the test to edit."""
+        self.done(self.catalog().register("relay", instance))
+        return list(self.server.instances.values())[-1]
+
+
+class NacosTests(CatalogTests, SynchronousTestCase):
+    client = Nacos
+
+    def setUp(self):
+        self.server = NacosStandIn()
+
+    def test_unusable_instances_are_skipped(self):
+        for number, change in enumerate(({"healthy": False}, {"enabled": False}, {"ip": "a/b"}), 1):
+            self.entry(Instance(f"host:{number}")).update(change)
+        self.assertEqual(self.listed(), [])
+
+    def test_fractional_weights_keep_their_ratio(self):
+        self.entry(Instance("host:1"))
+        self.entry(Instance("host:2"))["weight"] = 0.05
+        self.assertEqual([each.weight for each in self.listed()], [100, 5])
+
+    def test_cluster_restricts_the_search(self):
+        self.done(self.catalog(cluster="east").register("relay", FIRST))
+        self.done(self.catalog().register("relay", SECOND))
+        self.assertEqual((self.listed(cluster="east"), self.listed(cluster="DEFAULT")), ([FIRST], [SECOND]))
+        self.assertEqual(self.listed(), [FIRST, SECOND])
+
+    def test_configuration_is_read_by_data_id(self):
+        self.server.configs["prod", "DEFAULT_GROUP", "relay.yaml"] = b"workers: 1"
+        catalog = self.catalog(namespace="prod")
+        self.assertEqual(self.done(catalog.read("relay.yaml")), b"workers: 1")
+        self.assertIsNone(self.done(catalog.read("other.yaml")))
+
+
+class ServiceCombTests(CatalogTests, SynchronousTestCase):
+    client = ServiceComb
+
+    def setUp(self):
+        self.server = ServiceCombStandIn()
+
+    def test_unusable_instances_are_skipped(self):
+        for change in (
+            {"status": "DOWN"}, {"endpoints": []}, {"endpoints": ["rest://h:x"]}, {"properties": {"weight": "x"}},
+        ):  # fmt: skip
+            self.entry(FIRST).update(change)
+        self.assertEqual(self.listed(), [])
+
+    def test_port_name_selects_the_endpoint(self):
+        self.entry(Instance("host:1")).update(
+            endpoints=["highway://host:7070", "rest://host:8080?sslEnabled=false"],
+            dataCenterInfo={"name": "main", "region": "north", "availableZone": "a"},
+        )
+        self.assertEqual(self.listed("rest"), [Instance("host:8080", zone="a", region="north")])
+        self.assertEqual([each.address for each in self.listed() + self.listed("grpc")], ["host:7070"])
+
+    def test_other_errors_do_not_empty_the_list(self):
+        self.server.serve = lambda *_: (400, {"errorCode": "400001", "detail": "invalid appId"})
+        failure = self.failureResultOf(Deferred.fromCoroutine(self.catalog().instances("relay", "")), Unavailable)
+        self.assertIn("invalid appId", failure.getErrorMessage())
