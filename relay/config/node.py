@@ -25,6 +25,7 @@ from relay.config.listener import Proxies as Proxies
 from relay.config.listener import Secure as Secure
 from relay.config.listener import Spoken as Spoken
 from relay.config.listener import WebSocket as WebSocket
+from relay.config.log_export import OtlpLogs, Syslog
 from relay.config.majula import Majula
 from relay.config.mesh import Mesh
 from relay.config.proxy import Proxy
@@ -101,6 +102,8 @@ class Log(Section, frozen=True, kw_only=True):
         dict[str, Level],
         Meta(description="levels for individual loggers, by the name at the start of their lines: `relay.core: debug`"),
     ] = msgspec.field(default_factory=lambda: {"twisted": "warn", "log_legacy": "warn"})
+    syslog: Annotated[Syslog | None, Meta(description="also send the log to a syslog server")] = None
+    otlp: Annotated[OtlpLogs | None, Meta(description="also send the log to an OpenTelemetry collector")] = None
 
 
 class Config(Section, frozen=True, kw_only=True):

@@ -34,8 +34,12 @@ def service_classes(config: Config, place: WorkerIdentity | None = None) -> Iter
     Args:
         place: This process's worker identity, or None in a single-process node.
     """
-    yield StorageService
     # Optional services are imported only if they are configured.
+    if config.log.syslog is not None or config.log.otlp is not None:
+        from relay.node.bridges.log_export import LogExportService
+
+        yield LogExportService
+    yield StorageService
     if config.redis is not None:
         from relay.node.bridges.redis_stores import RedisStorageService
 

@@ -304,7 +304,7 @@ def _without_empty_sections(tree: dict[str, Tree], shape: inspect.StructType) ->
 RESTART: Final = (
     "data", "reactor", "workers", "store", "handlers", "cluster", "redis", "log.format", "log.file", "due_cluster",
     "registry", "auth.scrypt_threads_max", "api.request_bytes_max", "proxy.driver", "proxy.outside",
-    "rooms.classes", "bus", "bridges", "majula", "teleport_servers",
+    "rooms.classes", "bus", "bridges", "majula", "log.syslog", "log.otlp", "teleport_servers",
 )  # fmt: skip
 """The settings and sections that cannot be changed without a restart."""
 

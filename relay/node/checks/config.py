@@ -21,6 +21,7 @@ from relay.node.checks.channels import check_channels
 from relay.node.checks.cluster import check_cluster, check_mesh, check_registry
 from relay.node.checks.limits import check_limits
 from relay.node.checks.listeners import check_certificates, check_listeners, check_turn
+from relay.node.checks.log_export import check_log_export
 from relay.node.checks.queues import check_queues, check_schedules
 from relay.node.checks.redis import check_redis
 from relay.node.checks.tracing import check_tracing
@@ -46,6 +47,7 @@ def problems(config: Config) -> list[str]:
         check_schedules, check_webhooks, check_cluster, check_redis, check_mesh, check_registry, check_tracing,
         check_limits, _workers, _proxy, _others, check_turn, _tunnels, _brokers, _due_cluster, check_majula,
         _teleport_servers, _standby_listeners,
+        check_log_export,
     )  # fmt: skip
     for each in checks:
         found += each(config)

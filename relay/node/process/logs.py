@@ -128,6 +128,11 @@ def text_line(event: LogEvent) -> str:
 
 def json_line(event: LogEvent) -> str:
     """Format an event as a newline-terminated JSON object."""
+    return _json(json_entry(event)) + "\n"
+
+
+def json_entry(event: LogEvent) -> dict[str, Any]:
+    """Convert an event to the object that the JSON format writes. Call this in the context that logged the event."""
     line: dict[str, Any] = {
         "time": _time(event),
         "level": _level(event),
@@ -144,10 +149,22 @@ def json_line(event: LogEvent) -> str:
     traceback = _traceback(event)
     if traceback:
         line["traceback"] = traceback
-    return msgspec.json.encode(_encodable(line)).decode() + "\n"
+    return dict(_encodable(line))
+
+
+def _json(entry: dict[str, Any]) -> str:
+    return msgspec.json.encode(entry).decode()
+
+
+def _text(entry: dict[str, Any]) -> str:
+    trace = f" [trace {entry['trace_id']}]" if "trace_id" in entry else ""
+    traceback = f"\n{entry['traceback']}" if "traceback" in entry else ""
+    return f"{entry['logger'] or '-'}: {entry['message']}{trace}{traceback}".translate(_ESCAPES)
 
 
 FORMATS: Final[dict[str, Callable[[LogEvent], str]]] = {"text": text_line, "json": json_line}
+MESSAGES: Final[dict[str, Callable[[dict[str, Any]], str]]] = {"text": _text, "json": _json}
+"""Formats an entry as the one-line message of a syslog record, whose header has the time and the level."""
 
 
 class LogFile:

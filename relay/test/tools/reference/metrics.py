@@ -32,7 +32,7 @@ SECTIONS: Final = {
     "History and storage": ("relay_history", "relay_recoveries", "relay_last_value", "relay_store"),
     "Handlers, hooks and rooms": ("relay_handler", "relay_hook", "relay_room"),
     "Webhooks, brokers and external services": (
-        "relay_webhook", "relay_bridge", "relay_bus", "relay_service", "relay_trace",
+        "relay_webhook", "relay_bridge", "relay_bus", "relay_service", "relay_trace", "relay_log",
     ),
     "Cluster: Raft groups": ("relay_cluster_",),
     "Cluster: links and messages": ("relay_cluster_link", "relay_cluster_messages", "relay_cluster_sessions"),

@@ -1,0 +1,93 @@
+"""Sends log records to an OpenTelemetry collector, using the JSON encoding of OTLP over HTTP.
+
+This does not use the OpenTelemetry SDK, whose API for logs is still private.
+
+Source: https://opentelemetry.io/docs/specs/otlp/.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from relay.bridges.logs.exporter import BatchRejected, LogRecord
+from relay.bridges.registries.http_client import ERROR_BODY_BYTES_MAX, RegistryHttpClient, authorities
+from relay.config.log_export import OtlpLogs
+from relay.errors import Unavailable
+from relay.util.http_fetch import FetchFailed
+
+SEVERITIES: Final = {"debug": 5, "info": 9, "warn": 13, "error": 17, "critical": 21}
+RETRYABLE: Final = (429, 502, 503, 504)
+RESPONSE_BYTES_MAX: Final = 65_536
+
+
+class OtlpSink:
+    """A ``LogSink`` for OTLP. The constructor raises ``ConfigError`` if ``ca`` cannot be loaded.
+
+    Attributes:
+        resource: The attributes that describe this process.
+    """
+
+    def __init__(self, section: OtlpLogs, reactor: Any) -> None:
+        self.resource = {"service.name": section.service}
+        self._url = section.url
+        self._headers = {each.name.encode(): str(each.value).encode() for each in section.headers}
+        self._headers[b"Content-Type"] = b"application/json"
+        trust = authorities(section.ca, "log.otlp.ca")
+        self._client = RegistryHttpClient(reactor, trust, section.timeout_s, RESPONSE_BYTES_MAX)
+
+    async def send(self, batch: list[LogRecord]) -> None:
+        """Send the records in one request, and empty ``batch``. Raises ``Unavailable`` or ``BatchRejected``."""
+        try:
+            response = await self._client.send(b"POST", self._url, self._headers, encode(self.resource, batch))
+        except FetchFailed as error:
+            raise Unavailable(str(error)) from None
+        if not 200 <= response.status < 300:
+            text = f"status {response.status}, {response.body[:ERROR_BODY_BYTES_MAX].decode('utf-8', 'replace')!r}"
+            raise Unavailable(text) if response.status in RETRYABLE else BatchRejected(text)
+        batch.clear()
+
+    async def close(self) -> None:
+        """Close the idle connection."""
+        await self._client.close()
+
+
+def encode(resource: Mapping[str, str], records: list[LogRecord]) -> bytes:
+    """Encode an ``ExportLogsServiceRequest``. Each logger is an instrumentation scope."""
+    by_logger: dict[str, list[dict[str, Any]]] = {}
+    for each in records:
+        by_logger.setdefault(each.entry["logger"], []).append(_log_record(each))
+    scopes = [{"scope": {"name": name}, "logRecords": found} for name, found in by_logger.items()]
+    logs = {"resource": {"attributes": _attributes(resource)}, "scopeLogs": scopes}
+    return msgspec.json.encode({"resourceLogs": [logs]})
+
+
+def _log_record(record: LogRecord) -> dict[str, Any]:
+    entry = record.entry
+    found = {
+        "timeUnixNano": str(round(record.time_s * 1e6) * 1000),
+        "severityNumber": SEVERITIES[entry["level"]],
+        "severityText": entry["level"],
+        "body": _any_value(entry["message"]),
+        "attributes": _attributes(entry.get("fields", {}) | {"exception.stacktrace": entry.get("traceback")}),
+    }
+    if "trace_id" in entry:
+        found |= {"traceId": entry["trace_id"], "spanId": entry["span_id"]}
+    return found
+
+
+def _attributes(values: Mapping[str, object]) -> list[dict[str, object]]:
+    return [{"key": key, "value": _any_value(value)} for key, value in values.items() if value is not None]
+
+
+def _any_value(value: object) -> dict[str, object]:
+    if isinstance(value, bool):
+        return {"boolValue": value}
+    if isinstance(value, int):
+        return {"intValue": str(int(value))}
+    if isinstance(value, float) and math.isfinite(value):
+        return {"doubleValue": value}
+    return {"stringValue": str(value)}

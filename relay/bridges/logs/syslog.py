@@ -1,0 +1,137 @@
+"""Sends log records to a syslog server.
+
+Over the network, records have the format of RFC 5424: one per datagram over UDP, and each preceded by its length over
+TCP and TLS (RFC 6587, RFC 5425). A Unix socket gets the traditional format, because journald understands no other.
+
+The sockets are blocking and are used from the reactor's thread pool, one batch at a time.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from twisted.internet.threads import deferToThreadPool
+
+from relay.bridges.logs.exporter import LogRecord
+from relay.config.addresses import host_and_port
+from relay.config.log_export import Syslog
+from relay.errors import ConfigError, Unavailable
+
+FACILITIES: Final = {"user": 1, "daemon": 3} | {f"local{number}": 16 + number for number in range(8)}
+SEVERITIES: Final = {"critical": 2, "error": 3, "warn": 4, "info": 6, "debug": 7}
+RECORD_BYTES_MAX: Final = 8000
+"""Longer records are truncated. This is just under rsyslog's default limit."""
+APP_NAME_MAX: Final = 48
+HOST_NAME_MAX: Final = 255
+
+
+class SyslogSink:
+    """A ``LogSink`` for syslog. The constructor raises ``ConfigError`` if the address or ``ca`` is invalid.
+
+    Args:
+        text: Returns the message for a record's entry.
+    """
+
+    def __init__(self, section: Syslog, text: Callable[[dict[str, Any]], str], reactor: Any) -> None:
+        self._section = section
+        self._text = text
+        self._reactor = reactor
+        self._scheme, self._target = parse_address(section.address)
+        self._host = _header_field(socket.gethostname(), HOST_NAME_MAX)
+        self._program = _header_field(section.service, APP_NAME_MAX)
+        self._socket: socket.socket | None = None
+        self._closed = False
+        try:
+            self._tls = ssl.create_default_context(cafile=section.ca or None) if self._scheme == "tls" else None
+        except OSError as error:
+            raise ConfigError(f"log.syslog.ca: {section.ca}: {error.strerror}") from None
+
+    async def send(self, batch: list[LogRecord]) -> None:
+        """Send records, removing each from ``batch`` once it is written. Raises ``Unavailable``."""
+        await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._write, batch)
+
+    async def close(self) -> None:
+        """Close the socket, which interrupts any blocked write."""
+        self._closed = True
+        self._disconnect()
+
+    def encode(self, record: LogRecord) -> bytes:
+        """Return the bytes to write for a record."""
+        entry = record.entry
+        priority = FACILITIES[self._section.facility] * 8 + SEVERITIES[entry["level"]]
+        if self._scheme == "unix":
+            header = f"<{priority}>{self._program}[{os.getpid()}]:"
+        else:
+            header = f"<{priority}>1 {entry['time']} {self._host} {self._program} {os.getpid()} - -"
+        data = f"{header} {self._text(entry)}".encode()[:RECORD_BYTES_MAX].decode(errors="ignore").encode()
+        return b"%d %s" % (len(data), data) if self._scheme in ("tcp", "tls") else data
+
+    def _write(self, batch: list[LogRecord]) -> None:
+        try:
+            connection = self._socket
+            if connection is None or _has_ended(connection):
+                self._disconnect()
+                connection = self._connect()
+            while batch and not self._closed:
+                connection.sendall(self.encode(batch[0]))
+                del batch[0]
+        except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
+            self._disconnect()
+            raise Unavailable(f"{self._section.address}: {error}") from None
+
+    def _connect(self) -> socket.socket:
+        target, timeout_s = self._target, self._section.timeout_s
+        if self._scheme in ("tcp", "tls"):
+            self._socket = socket.create_connection(target, timeout_s)
+            if self._tls is not None:
+                self._socket = self._tls.wrap_socket(self._socket, server_hostname=target[0])
+            return self._socket
+        family = socket.AF_UNIX
+        if self._scheme == "udp":
+            family, _, _, _, target = socket.getaddrinfo(target[0], target[1], type=socket.SOCK_DGRAM)[0]
+        connection = self._socket = socket.socket(family, socket.SOCK_DGRAM)
+        connection.settimeout(timeout_s)
+        connection.connect(target)
+        return connection
+
+    def _disconnect(self) -> None:
+        connection, self._socket = self._socket, None
+        if connection is not None:
+            with connection, suppress(OSError):  # it may not be connected
+                connection.shutdown(socket.SHUT_RDWR)
+
+
+def parse_address(address: str) -> tuple[str, Any]:
+    """Return the scheme of ``log.syslog.address``, and its path or its host and port. Raises ``ConfigError``."""
+    scheme, _, rest = address.partition(":")
+    if scheme == "unix" and rest.startswith("/"):
+        return scheme, rest
+    if scheme in ("udp", "tcp", "tls") and rest.startswith("//"):
+        with suppress(ValueError):
+            return scheme, host_and_port(rest[2:])
+    raise ConfigError("log.syslog.address: expected udp://HOST:PORT, tcp://HOST:PORT, tls://HOST:PORT or unix:/PATH")
+
+
+def _has_ended(connection: socket.socket) -> bool:
+    """Return whether the server has closed a stream. A write would appear to succeed, and lose its record."""
+    if connection.type != socket.SOCK_STREAM:
+        return False
+    timeout_s = connection.gettimeout()
+    connection.setblocking(False)
+    try:
+        return not connection.recv(RECORD_BYTES_MAX)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError | ssl.SSLWantReadError)
+    finally:
+        connection.settimeout(timeout_s)
+
+
+def _header_field(text: str, length_max: int) -> str:
+    """Restrict ``text`` to the printable ASCII without spaces that a header allows."""
+    return re.sub(r"[^!-~]", "_", text)[:length_max] or "-"

@@ -1,0 +1,24 @@
+"""Checks ``log.syslog`` and ``log.otlp``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from relay.config import Config
+from relay.node.checks.common import HTTP_URL, bad_url, errors_from
+
+
+def check_log_export(config: Config) -> Iterator[str]:
+    """Check the addresses of the log's destinations, and the collector's headers."""
+    syslog, otlp = config.log.syslog, config.log.otlp
+    if syslog is not None:
+        from relay.bridges.logs.syslog import parse_address  # only needed with syslog
+
+        yield from errors_from("", parse_address, syslog.address)
+    if otlp is not None:
+        if not HTTP_URL.fullmatch(otlp.url):
+            yield f"log.otlp.url: {bad_url(otlp.url)}"
+        for index, header in enumerate(otlp.headers):
+            if isinstance(header.value, str) and not re.fullmatch(r"[ -~]*", header.value):
+                yield f"log.otlp.headers[{index}].value: expected printable ASCII"
