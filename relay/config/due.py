@@ -30,6 +30,28 @@ class DueRoute(Section, frozen=True, kw_only=True):
     ] = False
 
 
+class DueEncryptor(Section, frozen=True, kw_only=True):
+    """Encrypts payloads as due's `crypto/rsa` and `crypto/ecc` do."""
+
+    kind: Annotated[Literal["rsa", "ecc"], Meta(description="the encryptor that the clients use")]
+    private_key: Annotated[Secret, Meta(description="PEM key that decrypts the payloads of clients")]
+    public_key: Annotated[
+        Secret, Meta(description="PEM key that encrypts payloads for clients; empty: the public half of `private_key`")
+    ] = ""
+    padding: Annotated[
+        Literal["pkcs1", "oaep"], Meta(description="RSA: the padding; due calls `pkcs1` NORMAL")
+    ] = "pkcs1"
+    hash: Annotated[
+        Literal["sha1", "sha224", "sha256", "sha384", "sha512"], Meta(description="RSA with OAEP: the hash")
+    ] = "sha256"
+    label: Annotated[str, Meta(description="RSA with OAEP: the label")] = ""
+    s1: Annotated[Secret, Meta(description="ECC: shared information for deriving the keys")] = ""
+    s2: Annotated[Secret, Meta(description="ECC: shared information for the authentication tag")] = ""
+    payload_bytes_max: Annotated[
+        Positive, Meta(description="largest encrypted payload from a client; this bounds the time to decrypt it")
+    ] = 5000
+
+
 class Due(Section, frozen=True, kw_only=True):
     """Options for due clients. Clients must use the same settings, as nothing is negotiated. See
     docs/integrations/due.md."""
@@ -52,6 +74,7 @@ class Due(Section, frozen=True, kw_only=True):
     routes: Annotated[
         tuple[DueRoute, ...], Meta(description="routes with their own names; all others call `due.NUMBER`")
     ] = ()
+    encryptor: Annotated[DueEncryptor | None, Meta(description="payload encryption")] = None
 
 
 class DuePeer(Section, frozen=True, kw_only=True):
@@ -103,9 +126,7 @@ class DueCluster(Section, frozen=True, kw_only=True):
     ] = ()
     peers: Annotated[
         tuple[DuePeer, ...],
-        Meta(
-            description="static peers (nodes for a gate, gates for a node), in addition to those in `registry` (etcd)"
-        ),
+        Meta(description="static peers (nodes for a gate, gates for a node), in addition to those in `registry`"),
     ] = ()
     locator: Annotated[DueLocator | None, Meta(description="for a gate: the Redis in which nodes look up users")] = None
     clients: Annotated[Due, Meta(description="for a node: the clients' frame format and routes")] = Due()

@@ -30,7 +30,8 @@ def imported(old: ForeignConfig) -> Json:
     for key in ("cluster", "locate", "registry", "transport"):
         old.drop(key, "routes are procedures of handlers or clients; `due_cluster` connects existing due nodes")
     old.drop("eventbus", "brokers are in docs/integrations/brokers.md")
-    old.drop("log", "use the `log` section")
+    old.drop("log", "use the `log` section; for cloud log services, see docs/deployment/log-export.md")
+    old.drop("crypto", "if the clients encrypt their payloads, set `due.encryptor` on the listeners")
     auth = {"allow_anonymous": True, "anonymous": {"names": False, "permissions": {"call": ["due.*"]}}}
     return {"listeners": list(listeners.values()), "auth": auth, "limits": {"connections_max": connections}}
 

@@ -21,6 +21,8 @@ PREFIX: Final = "due."
 ROUTE: Final = "due.route"
 SEQ: Final = "due.seq"
 """Metadata keys that set the route and seq with which a message is delivered."""
+VERBATIM: Final = "due.verbatim"
+"""A metadata key whose presence means that the body is sent without being encrypted."""
 HEARTBEAT: Final = 0x80
 SIZE_BYTES: Final = 4
 LETTERS: Final = {0: "", 1: "b", 2: "h", 4: "i"}

@@ -7,15 +7,18 @@ The protocol has no errors either, so a rejected frame gets no response and the 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncoding
-from relay.dialects.due.frames import HEARTBEAT, SIZE_BYTES, form_of
+from relay.dialects.due.frames import HEARTBEAT, SIZE_BYTES, VERBATIM, form_of
 from relay.dialects.length_prefixed import NOTHING, ONE_WAY_KINDS, LengthPrefixedProtocol, hello
 from relay.errors import Unsupported
 from relay.wire import kinds
 from relay.wire.handshake import Login
 from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.dialects.due.encryption import Encryptor
 
 SILENT_INTERVALS_MAX: Final = 2.5
 
@@ -29,6 +32,11 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         super().__init__(setting)
         self._options = setting.listener.due
         self.form = form_of(self._options)
+        self.encryptor: Encryptor | None = None
+        if self._options.encryptor is not None:
+            from relay.dialects.due.encryption import encryptor_of  # only needed with an encryptor
+
+            self.encryptor = encryptor_of(self._options.encryptor)
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         """Start an anonymous session, and the heartbeat timer if one is configured."""
@@ -62,8 +70,11 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
                 self.setting.warn("due unbound", f"due: {name} is stateful, and the session is not bound to a user")
                 return NOTHING
             fields = {kinds.ORDERING_KEY: self.identity.user}
+        body = frame[form.head.size :]
+        if self.encryptor is not None:
+            body = self.encryptor.decrypt(body)
         seq = self.ask((head[2], head[3] if form.has_seq else 0)) if kind == kinds.PULL else 0
-        return (Message(kind, name, frame[form.head.size :], form.codec, 0, seq, fields),)
+        return (Message(kind, name, body, form.codec, 0, seq, fields),)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message, form = shared.message, self.form
@@ -72,19 +83,26 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
             if place is not None and message.fields is not None:
                 place = form.place_of(message, *place)
             if place is not None:
-                self.line.write(form.head_of(place[0], place[1], len(message.body)), message.body)
+                body = message.body if self.encryptor is None else self._encrypted(self.encryptor, message)
+                self.line.write(form.head_of(place[0], place[1], len(body)), body)
         elif message.kind in ONE_WAY_KINDS:
             place = form.place_of(message)
             if place is None:
                 text = f"due: {message.name!r} has no route; name it in due.routes, or give the metadata due.route"
                 self.setting.warn("due route", text)
             else:
-                self.line.write(form.head_of(*place, len(message.body)), message.body, key, flags)
+                body = message.body if self.encryptor is None else self._encrypted(self.encryptor, message)
+                self.line.write(form.head_of(*place, len(body)), body, key, flags)
         elif message.kind == kinds.ERROR:
             place = self.answered(message)
             self.log_error(message, f"{message.name if place is None else form.meaning(place[0])[1]} is not answered")
         elif message.kind == kinds.PULL:
             self.refuse(message, Unsupported("due clients cannot answer calls"))
+
+    def _encrypted(self, encryptor: Encryptor, message: Message) -> bytes:
+        if VERBATIM in (message.get(kinds.METADATA) or ()):
+            return message.body
+        return encryptor.for_client(message, self.setting.random_bytes)
 
     def _tick(self) -> None:
         self._beat()

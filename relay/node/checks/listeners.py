@@ -217,6 +217,10 @@ def _dialects(listener: Listener, path: str) -> Iterator[str]:
             f"{path}.cable.shared_password: clients could avoid it by using {min(others)}; "
             "allow only cable, or also websocket with websocket.native: false"
         )
+    if listener.due.encryptor is not None:
+        from relay.dialects.due.encryption import encryptor_of
+
+        yield from errors_from(f"{path}.due.encryptor", encryptor_of, listener.due.encryptor)
     if JANUS in listener.protocols and listener.janus.encrypted:
         from relay.dialects.fabrica.keys import keys_of
 

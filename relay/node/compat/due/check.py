@@ -8,6 +8,7 @@ from ipaddress import ip_address, ip_network
 from relay.config import Config
 from relay.config.addresses import host_and_port
 from relay.config.due import Due, DueCluster
+from relay.node.checks.common import errors_from
 
 
 def problems(config: Config, section: DueCluster) -> Iterator[str]:
@@ -15,8 +16,8 @@ def problems(config: Config, section: DueCluster) -> Iterator[str]:
     yield from _addresses(section)
     if config.workers != 1:
         yield ": a gate or node of due is one process; use workers: 1"
-    if not section.peers and (config.registry is None or config.registry.kind != "etcd"):
-        yield ".peers: list the peers, or configure the registry section with kind: etcd"
+    if not section.peers and (config.registry is None or config.registry.kind == "kubernetes"):
+        yield ".peers: list the peers, or configure a registry other than Kubernetes"
     if len({each.id for each in section.peers}) < len(section.peers):
         yield ".peers: an id is given twice"
     if section.role == "gate":
@@ -25,6 +26,10 @@ def problems(config: Config, section: DueCluster) -> Iterator[str]:
         if section.clients != Due():
             yield ".clients: has no effect on a gate; each listener has a section due"
     else:
+        if section.clients.encryptor is not None:
+            from relay.dialects.due.encryption import encryptor_of  # only needed with an encryptor
+
+            yield from errors_from(".clients.encryptor", encryptor_of, section.clients.encryptor)
         if section.locator is not None:
             yield ".locator: has no effect on a node"
         if not (config.auth.anonymous.enabled and config.auth.allow_anonymous):

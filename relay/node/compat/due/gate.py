@@ -9,6 +9,7 @@ pushing a frame rather than replying, so a call completes as soon as it has been
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from ipaddress import IPv4Address
 from typing import Final
@@ -22,7 +23,7 @@ from relay.core.hub import Hub
 from relay.core.node_api import NodeApi
 from relay.core.sessions.session import Session
 from relay.dialects.due import link
-from relay.dialects.due.frames import ROUTE, SEQ, FrameLayout
+from relay.dialects.due.frames import ROUTE, SEQ, VERBATIM, FrameLayout
 from relay.dialects.due.instances import Route, RouteTable, uid_of
 from relay.dialects.due.link import Request
 from relay.dialects.due.protocol import DueProtocol
@@ -34,6 +35,8 @@ from relay.wire import kinds, names
 from relay.wire.message import Fields, Message
 
 NO_SUCH_CLIENT: Final = "no such client"
+WAITING_MAX: Final = 64
+"""The number of frames per client that may wait for the locator."""
 
 
 @attrs.define(eq=False)
@@ -41,12 +44,17 @@ class GateClient:
     """A client of the gate.
 
     ``cid`` is its connection ID and ``uid`` is its user ID. due's nodes use these to refer to the client.
+
+    Attributes:
+        waiting: The frames that wait for the locator to report the user's nodes, with the responders of those that are
+            calls. Only the first needs the result; the others wait to stay in order.
     """
 
     cid: int
     session: Session
     machine: DueProtocol
     uid: int = 0
+    waiting: list[tuple[Message, IResponder | None]] = attrs.field(factory=list)
 
 
 @implementer(ILocalProvider)
@@ -136,33 +144,62 @@ class DueGate:
             if event in each.events:
                 self._peers.tell(each.id, Request(link.TRIGGER, 0, event, client.cid, client.uid))
 
-    def _deliver(self, session: Session, message: Message, seq: int) -> GateClient:
+    def _deliver(self, session: Session, message: Message, answer: IResponder | None, may_wait: bool = True) -> None:
+        """Forward a frame to its node, and complete the call if it is one. Raises ``RelayError``."""
         client, number = self._of_session.get(session), self._provided.get(message.name)
         if client is None or number is None or client.machine.form.route_of(message.name) != number:
             raise errors.Unsupported(f"{message.name} is a route of a node of due, which serves clients of due only")
+        if client.waiting:
+            if len(client.waiting) >= WAITING_MAX:
+                raise errors.Full(f"{WAITING_MAX} frames of this client are waiting for due_cluster.locator")
+            client.waiting.append((message, answer))
+            return
         if uid_of(session.user) != client.uid:
             self._follow(client)  # a handler has bound it
         bound = None if self._locator is None else self._locator.nodes.get(client.uid, {})
-        node = self._nodes.choose(number, client.uid, bound)
-        frame = client.machine.form.head_of(number, client.machine.asked.get(seq, (0, 0))[1], len(message.body))
-        self._peers.send(node.id, Request(link.DELIVER, 0, 0, client.cid, client.uid, frame + message.body))
-        return client
+        try:
+            node = self._nodes.choose(number, client.uid, bound)
+        except errors.NoProvider:
+            if not (may_wait and self._locator is not None and self._nodes.routes[number].stateful):
+                raise
+            # A node's response to a login can overtake the locator's event for the binding that the login made.
+            client.waiting.append((message, answer))
+            self._locator.refresh(client.uid).addCallback(lambda _: self._deliver_waiting(client))
+            return
+        machine = client.machine
+        seq = 0 if answer is None else machine.asked.get(message.seq, (0, 0))[1]
+        body = message.body if machine.encryptor is None else machine.encryptor.for_node(message.body, os.urandom)
+        frame = machine.form.head_of(number, seq, len(body)) + body
+        self._peers.send(node.id, Request(link.DELIVER, 0, 0, client.cid, client.uid, frame))
+        if answer is not None:
+            machine.asked.pop(message.seq, None)  # keeps the empty reply from being sent to the client
+            answer.reply(b"", kinds.RAW)
+
+    def _deliver_waiting(self, client: GateClient) -> None:
+        waiting, client.waiting = client.waiting, []
+        for index, (message, answer) in enumerate(waiting):
+            if client.session.ended or (answer is not None and answer.done):
+                continue
+            try:
+                self._deliver(client.session, message, answer, may_wait=index > 0)
+            except errors.RelayError as error:
+                if answer is None:
+                    self._peers.links.warn("waiting", f"a frame is lost: {error}")
+                else:
+                    answer.fail(error)
 
     # --- ILocalProvider ---------------------------------------------------------------------------------------------
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Forward a call to the due node that serves its route."""
         try:
-            client = self._deliver(session, message, message.seq)
+            self._deliver(session, message, answer)
         except errors.RelayError as error:
             answer.fail(error)
-            return
-        client.machine.asked.pop(message.seq, None)  # keeps the empty reply from being sent to the client
-        answer.reply(b"", kinds.RAW)
 
     def push(self, session: Session, message: Message) -> None:
         """Forward a one-way message to a due node, with sequence number 0."""
-        self._deliver(session, message, 0)
+        self._deliver(session, message, None)
 
     # --- hooks ------------------------------------------------------------------------------------------------------
 
@@ -285,7 +322,8 @@ class GateRequestHandler:
         if not form.is_data(request.frame):
             raise errors.BadBody("the frame does not fit due.byte_order, due.route_bytes and due.seq_bytes")
         route, seq = (*form.head.unpack_from(request.frame)[2:], 0)[:2]
-        fields: Fields = {kinds.METADATA: {ROUTE: str(route), SEQ: str(seq)}}
+        # If the game uses encryption, the node has already applied it.
+        fields: Fields = {kinds.METADATA: {ROUTE: str(route), SEQ: str(seq), VERBATIM: "true"}}
         body = request.frame[form.head.size :]
         message = Message(kind, name or form.meaning(route)[1], body, form.codec, 0, 0, fields)
         reached = self._hub.deliver(message, sessions)

@@ -80,7 +80,7 @@ class Locator:
         """Bind the user to this gate and load the user's entry in ``nodes``. Fire with True if both succeed."""
         self.nodes.setdefault(uid, {})
         changed = self._change(BIND, uid, BIND_GATE)
-        return gatherResults([changed, self._read(uid)]).addCallback(all)
+        return gatherResults([changed, self.refresh(uid)]).addCallback(all)
 
     def unbind(self, uid: int) -> None:
         """Remove the user's binding to this gate."""
@@ -92,7 +92,8 @@ class Locator:
         event = msgspec.json.encode(Event(uid, kind, self._id, "gate"))
         return self._done(self._commands.ask(key, "EVAL", script, 1, key, self._id, channel, event))
 
-    def _read(self, uid: int) -> Deferred[bool]:
+    def refresh(self, uid: int) -> Deferred[bool]:
+        """Reload a bound user's entry in ``nodes``. Fire with True if that succeeds."""
         before = dict(self.nodes[uid])
 
         def read(found: list[bytes]) -> None:
@@ -114,7 +115,7 @@ class Locator:
     def _read_all(self, _: object = None) -> None:
         """Reload all node bindings after a reconnect, because events may have been missed."""
         for uid in self.nodes if self._commands.has_connected else ():
-            self._read(uid)
+            self.refresh(uid)
 
     def _subscribe(self, protocol: Any) -> None:
         self._done(protocol.subscribe(f"{self._prefix}:cluster:node:event").addCallback(self._read_all))

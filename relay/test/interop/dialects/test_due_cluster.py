@@ -5,6 +5,7 @@ from __future__ import annotations
 from base64 import b64decode, b64encode
 from functools import partial
 from itertools import pairwise
+from os import urandom
 from types import SimpleNamespace
 from typing import Any, Literal
 
@@ -22,10 +23,12 @@ from relay.bench.ports import free_port
 from relay.config import Config, Limits
 from relay.config.due import Due, DueCluster, DueLocator, DuePeer, DueRoute
 from relay.dialects.due import link
+from relay.dialects.due.encryption import encryptor_of
 from relay.dialects.due.instances import Instance, Route, RouteTable, instance_in
 from relay.dialects.due.link import Request
 from relay.node.checks.config import problems
 from relay.node.compat.due import service
+from relay.node.compat.due.gate import WAITING_MAX
 from relay.node.compat.due.links import DueLinkFactory
 from relay.node.compat.due.locator import Locator
 from relay.test.support.fakes import WireTransport
@@ -33,8 +36,9 @@ from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.length_prefixed import FramedCase
 from relay.test.support.fixtures.registry import WithServers
 from relay.test.support.servers.redis_process import RedisProcess
-from relay.test.support.servers.registry_servers import EtcdServer
+from relay.test.support.servers.registry_servers import ConsulServer, EtcdServer
 from relay.test.support.strategies import runs
+from relay.test.unit.dialects.test_due_encryption import ECC, frame
 from relay.wire import kinds
 
 HI = bytes.fromhex("00000007 00 0001 0005 6869")
@@ -241,6 +245,48 @@ class GateTests(LinkedCase):
             Request(link.TRIGGER, 0, link.BOUND, 1, 7), Request(link.DELIVER, target=1, uid=7, frame=on_route(2)),
             Request(link.TRIGGER, 0, link.DISCONNECTED, 1, 7),
         ])  # fmt: skip
+
+    def test_encrypted_frames_pass_in_both_directions(self) -> None:
+        """With an encryptor, nodes still receive ciphertext, and their frames are not encrypted a second time."""
+        self.options = lambda: {"due": Due(encryptor=ECC)}
+        self.join()
+        encryptor, client = encryptor_of(ECC), self.door.connect()
+        client.feed(frame(encryptor.for_node(b"hi", urandom)))
+        delivered = self.heard()[-1].frame
+        self.assertEqual((delivered, encryptor.decrypt(delivered[9:])), (frame(delivered[9:]), b"hi"))
+        self.theirs.feed(link.write(Request(link.PUSH, 0, link.CONNECTION, 1, frame=HI)))
+        self.assertEqual(self.said(client), HI)
+
+    def with_locator(self) -> tuple[WireTransport, dict[int, dict[str, str]], list[Deferred[bool]]]:
+        """Return a client of user 7, the locator's cache, and the list of its lookups for the test to finish."""
+        lookups: list[Deferred[bool]] = []
+        locator = SimpleNamespace(
+            nodes={}, start=lambda: None, bind=lambda uid: succeed(True), unbind=lambda uid: None,
+            refresh=lambda uid: lookups.append(Deferred()) or lookups[-1],
+        )  # fmt: skip
+        self.patch(service, "Locator", lambda *_: locator)
+        self.join(locator=DueLocator())
+        client = self.door.connect()
+        self.assertEqual(self.ask(link.BIND, target=1, uid=7), "0000")
+        self.heard()
+        return client, locator.nodes, lookups
+
+    def test_stateful_frame_waits_for_a_binding_that_is_not_cached(self) -> None:
+        """The locator is asked before the frame is dropped, and later frames stay in order."""
+        client, nodes, lookups = self.with_locator()
+        client.feed(on_route(2) + HI)
+        self.assertEqual(self.heard(), [])
+        nodes[7] = {"node": "other"}
+        lookups.pop().callback(True)
+        self.assertEqual([each.frame for each in self.heard()], [on_route(2), HI])
+        self.assertEqual((self.said(client), lookups), (b"", []))
+
+    def test_stateful_frame_of_unbound_user_is_dropped_after_one_lookup(self) -> None:
+        """The number of frames that wait with it is limited."""
+        client, _, lookups = self.with_locator()
+        client.feed(on_route(2) + HI * WAITING_MAX)
+        lookups.pop().callback(True)
+        self.assertEqual(([each.frame for each in self.heard()], lookups), ([HI] * (WAITING_MAX - 1), []))
 
     def test_beside_relay(self) -> None:
         """Other routes are relay's, users are the same for both, and other protocols do not reach the nodes."""
@@ -494,5 +540,36 @@ class ServerTests(WithServers):
             await self.until(lambda: registered() == [(endpoint, "hang")] and "due.2" not in core.hub.local)
             await member.stopService()
             self.assertEqual(registered(), [])
+
+        self.drive(run)
+
+    def test_gate_uses_and_joins_consul(self) -> None:
+        """The same works with Consul, where the entries are service metadata."""
+        consul = ConsulServer()
+        self.addCleanup(consul.close)
+        consul.start()
+        meta = {"id": "n1", "state": "work", "endpoint": "drpc://127.0.0.1:4001?is_secure=false", "routes-0": "1-0,3-2"}
+        consul.ask("PUT", "/v1/agent/service/register", {"Name": "node", "Port": 4001, "Meta": meta})
+        address = f"127.0.0.1:{free_port()}"
+        config = msgspec.convert({
+            "listeners": [{"address": "tcp:0", "protocols": ["due"]}],
+            "registry": {"kind": "consul", "servers": [consul.address], "look_s": 0.05, "timeout_s": 60, "ttl_s": 600},
+            "due_cluster": {"role": "gate", "address": address},
+        }, Config)  # fmt: skip
+        core = Core()
+        member = member_of(core, config, self.reactor)
+
+        def registered() -> list[tuple[str, ...]]:
+            gates = [each["Service"]["Meta"] for each in consul.ask("GET", "/v1/health/service/gate?passing=true")]
+            return [(each["id"], each["kind"], each["endpoint"], each["state"]) for each in gates]
+
+        async def run() -> None:
+            member.startService()
+            own = ("relay", "gate", f"drpc://{address}?is_secure=false")
+            await self.until(lambda: registered() == [(*own, "work")] and "due.3" in core.hub.local)
+            member.drain()
+            await self.until(lambda: registered() == [(*own, "hang")])
+            await member.stopService()
+            await self.until(lambda: not registered())
 
         self.drive(run)
