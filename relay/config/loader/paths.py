@@ -16,6 +16,7 @@ import msgspec
 from relay.config import Config
 from relay.config.auth import Jwt
 from relay.config.listener import Http
+from relay.config.log_export import OtlpLogs, Syslog
 from relay.config.majula import MajulaFiles, MajulaTls
 from relay.config.node import Log
 from relay.config.proxy import Acme
@@ -27,6 +28,7 @@ from relay.errors import ConfigError
 READ: Final[dict[type, tuple[str, ...]]] = {
     Tls: ("certificate", "key", "client_ca", "directory"), Jwt: ("public_key_file",), SecretRef: ("file",),
     Registry: ("ca",), OutsideService: ("ca",),
+    Syslog: ("ca",), OtlpLogs: ("ca",),
     Acme: ("webroot",), Http: ("files",), MajulaTls: ("ca", "certificate", "key"),
 }  # fmt: skip
 """The settings that name input files, which must exist."""
