@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final, TextIO
 
 import msgspec
-from twisted.logger import ILogFilterPredicate, ILogObserver, LogEvent, LogLevel, PredicateResult, formatEvent
+from twisted.logger import ILogFilterPredicate, ILogObserver, LogEvent, LogLevel, PredicateResult
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
@@ -28,6 +28,7 @@ from relay.config import Log
 from relay.config.types import WHOLE_MAX
 from relay.core.observers import CURRENT
 from relay.errors import ConfigError
+from relay.util.log_text import message_of
 from relay.util.redaction import redact
 from relay.wire.trace_context import SPAN_ID, TRACE_ID
 
@@ -119,7 +120,7 @@ def text_line(event: LogEvent) -> str:
     name, level = event.get("log_namespace") or "-", _level(event)
     trace = CURRENT.get()[TRACE_ID]
     about = f" [trace {trace}]" if trace else ""
-    lines = [f"{_time(event)} {level:<5} {name}: {redact(formatEvent(event)).translate(_ESCAPES)}{about}"]
+    lines = [f"{_time(event)} {level:<5} {name}: {_escaped(message_of(event))}{about}"]
     traceback = _traceback(event)
     if traceback:
         lines += [f"    {line.translate(_ESCAPES)}" for line in traceback.splitlines()]
@@ -137,7 +138,7 @@ def json_entry(event: LogEvent) -> dict[str, Any]:
         "time": _time(event),
         "level": _level(event),
         "logger": event.get("log_namespace") or "",
-        "message": redact(formatEvent(event)),
+        "message": message_of(event),
     }
     trace = CURRENT.get()
     if trace:
@@ -271,6 +272,10 @@ def observer(log: Log, levels: LogLevelFilter, default_file: str = "") -> LogWri
     path = log.file or default_file
     out: LogFile | _Stream = LogFile(path) if path else _Stream(sys.stdout)
     return LogWriter(FORMATS[log.format], levels, out, sys.stderr)
+
+
+def _escaped(text: str) -> str:
+    return text if text.isprintable() else text.translate(_ESCAPES)
 
 
 def _time(event: LogEvent) -> str:
