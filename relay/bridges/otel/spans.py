@@ -127,6 +127,8 @@ class SpanRecorder(MessageObserver):
     def tick(self) -> None:
         """Reset the sampling budget and end spans that will get no response. Called once a second."""
         self._left = self._config.traced_per_s_max
+        if self._hub.sample_gap is None and self in self._hub.observing:
+            self._hub.sample_gap = self._next_gap()
         while self._unanswered:
             self._end_span(self._unanswered.popleft())
         self._second += 1
@@ -160,7 +162,8 @@ class SpanRecorder(MessageObserver):
         if parent is None:
             if message.kind not in ROOTS or not self._begins():
                 return
-            self._hub.sample_gap = self._next_gap()
+            # Once this second's budget is spent, no message needs to leave the fast path until the next tick.
+            self._hub.sample_gap = self._next_gap() if self._left > 1 else None
         elif not parent.sampled:
             return
         if not self._take_budget():
