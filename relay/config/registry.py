@@ -115,6 +115,10 @@ class Registry(Section, frozen=True, kw_only=True):
     region: Annotated[
         str, Meta(description="this node's region; service instances in the same region are preferred")
     ] = ""
+    environment: Annotated[str, Meta(description="this node's environment, such as `staging`, in its entry")] = ""
+    weight: Annotated[
+        int, Meta(ge=1, le=65_535, description="this node's weight in its entry, for load balancers that read it")
+    ] = 1
     look_s: Annotated[PositiveSeconds, Meta(description="interval between registry polls and health checks")] = 2.0
     ttl_s: Annotated[float, Meta(ge=2, le=3600, description="a node that dies stays registered for this long")] = 10.0
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a registry request or health check")] = 3.0

@@ -32,6 +32,7 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     zone: str = ""
     region: str = ""
     draining: bool = False
+    environment: str = ""
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -141,7 +142,10 @@ def record_at(host: str, port: int, weight: int, metadata: dict[str, str] | None
 
 def record_of(instance: Instance) -> Record:
     """Convert an instance to an entry for any registry."""
-    fields = {"zone": instance.zone, "region": instance.region, "draining": "true" if instance.draining else ""}
+    fields = {
+        "zone": instance.zone, "region": instance.region, "environment": instance.environment,
+        "draining": "true" if instance.draining else "",
+    }  # fmt: skip
     metadata = {key: value for key, value in fields.items() if value}
     return Record(instance.address, instance.address, instance.weight, msgspec.json.encode(instance), metadata)
 

@@ -63,7 +63,9 @@ class CatalogNodeDiscovery:
         if not self._host:
             server = servers_of(section, os.environ)[0]
             self._host = await deferToThreadPool(reactor, reactor.getThreadPool(), own_host, server)
-        own = Instance(written(self._host, port), zone=section.zone, region=section.region)
+        own = Instance(
+            written(self._host, port), section.weight, section.zone, section.region, environment=section.environment
+        )
         await self._catalog.register(self._service, own)
 
 

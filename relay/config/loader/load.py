@@ -24,6 +24,7 @@ from relay.config.loader import schema as shapes
 from relay.config.loader.coercion import coerced
 from relay.config.loader.env import override, variable_at
 from relay.config.loader.error_messages import explain, mend, not_one_of
+from relay.config.loader.fabrica_env import with_fabrica_variables
 from relay.config.loader.parsers import Tree, parse_yaml, read_file, read_sent, read_text, said
 from relay.config.loader.paths import found as found_path
 from relay.config.loader.paths import located
@@ -77,7 +78,7 @@ def read(path: str | None, environ: Mapping[str, str]) -> Config:
         raise ConfigError(f"{source(())}: nested too deeply") from None
     for mistake in _unknown_protocols(config, source):
         raise ConfigError(mistake)
-    return config
+    return with_fabrica_variables(config, environ)
 
 
 def read_listener(name: str, settings: object, environ: Mapping[str, str], folder: str = "") -> Listener:
@@ -159,7 +160,7 @@ def review(
             raise ConfigError(f"{source(())}: nested too deeply") from None
     sentences += _unknown_protocols(config, source)
     try:
-        config = located(config, environ, os.path.dirname(path or ""))
+        config = located(with_fabrica_variables(config, environ), environ, os.path.dirname(path or ""))
     except ConfigError as error:
         sentences.append(f"{source(())}: {error}")
 

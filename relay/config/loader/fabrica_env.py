@@ -1,0 +1,49 @@
+"""Reads the environment variables with which Fabrica Net describes a deployment.
+
+Their names are common words, so they apply only to a node that serves Fabrica or Janus clients, and only to settings
+that still have their default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from relay.config import Config
+from relay.config.registry import Registry
+from relay.errors import ConfigError
+
+PROTOCOLS: Final = frozenset(("fabrica", "janus"))
+REGISTRY_SETTINGS: Final = {
+    "REGION": "region", "ZONE": "zone", "DEPLOY_ENV": "environment", "ADDRS": "host", "WEIGHT": "weight",
+}  # fmt: skip
+BOOLEANS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
+"""The values that Go's ``strconv.ParseBool`` accepts, in lower case."""
+
+
+def with_fabrica_variables(config: Config, environ: Mapping[str, str]) -> Config:
+    """Return ``config`` with Fabrica's variables applied. Raises ``ConfigError`` for an invalid value."""
+    if all(PROTOCOLS.isdisjoint(each.protocols) for each in config.listeners):
+        return config
+    offline = environ.get("OFFLINE") or "false"
+    if offline.lower() not in BOOLEANS:
+        raise ConfigError(f"OFFLINE: expected true or false, got {offline!r}")
+    registry = None if config.registry is None else _registry(config.registry, environ)
+    return replace(config, registry=registry, offline=config.offline or BOOLEANS[offline.lower()])
+
+
+def _registry(registry: Registry, environ: Mapping[str, str]) -> Registry:
+    fields = {each.name: each for each in msgspec.structs.fields(Registry)}
+    for variable, name in REGISTRY_SETTINGS.items():
+        text = environ.get(variable, "")
+        if variable == "ADDRS":
+            text = text.partition(",")[0].strip()  # an entry has one address
+        if text and getattr(registry, name) == fields[name].default:
+            try:
+                registry = replace(registry, **{name: msgspec.convert(text, fields[name].type, strict=False)})
+            except msgspec.ValidationError as error:
+                raise ConfigError(f"{variable}: {text!r} is not valid for registry.{name}: {error}") from None
+    return registry
