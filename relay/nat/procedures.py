@@ -32,8 +32,8 @@ Name = Annotated[str, Meta(max_length=255)]
 class DirectProcedures:
     """Sets up peer-to-peer calls and relays their signaling.
 
-    Any session may use these procedures. Permissions are checked for each callee, and only a call's two participants
-    can act on it.
+    Any session may use these procedures. The caller's permission to call a user is checked for each call. Only the two
+    participants of a call can send data on it or end it.
     """
 
     def __init__(self, calls: SignalingService, experience: StrategyStats) -> None:
@@ -50,12 +50,18 @@ class DirectProcedures:
 
     @app.pull
     async def signal(self, ctx: app.Context, text: bytes) -> None:
-        """Forward a session description or candidates to the other party. The body is ``CALL payload``."""
+        """Forward a session description or ICE candidates to the other party.
+
+        The body consists of the call ID, a space and the payload.
+        """
         await self._calls.forward(ctx.session, "$direct.signal", text, ctx.message.codec)
 
     @app.pull
     async def send(self, ctx: app.Context, text: bytes) -> None:
-        """Forward frames to the other party while there is no direct path. The body is ``CALL payload``."""
+        """Forward frames to the other party while the two have no direct connection.
+
+        The body consists of the call ID, a space and the payload.
+        """
         await self._calls.forward(ctx.session, "$direct.frames", text, ctx.message.codec)
 
     @app.pull
@@ -92,7 +98,8 @@ class TurnProcedures:
     """Issues TURN credentials. They expire no later than the credentials of the session that requests them.
 
     Args:
-        issue: Called with the realm, the user and the longest lifetime in seconds. It may raise ``Unsupported``.
+        issue: Creates the credentials, given the realm, the user and their maximum lifetime in seconds. It may raise
+            ``Unsupported``.
     """
 
     def __init__(self, hub: Hub, issue: Callable[[str, str, float], Credentials]) -> None:
@@ -101,7 +108,7 @@ class TurnProcedures:
 
     @app.pull
     def credentials(self, ctx: app.Context) -> Credentials:
-        """Return credentials for the node's TURN server. Anonymous sessions share one quota per address."""
+        """Return credentials for the node's TURN server. Anonymous sessions from one address share a quota."""
         session = ctx.session
         address = "" if session.peer is None else session.peer.address
         expires_at = session.identity.expires_at

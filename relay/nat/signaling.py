@@ -10,9 +10,12 @@
     $direct.send "CALL …" ─────▶ push $direct.frames "CALL …" ────▶ frames without a direct path (both directions)
     $direct.end {call}, or its session ends ─▶ push $direct.end ──▶ the call ends
 
-Each side is a ``CallLeg`` on its session's node. Between nodes or workers, each step is a request with the target
-``DIRECT``. Both sides need the ``direct`` permission for each other, because each learns the other's address. The node
-reads only the call ID of a forwarded body. See ``docs/guides/peer-to-peer.md``.
+In the diagram, ``CALL`` stands for the call ID. That ID is the only part of a forwarded body that the node reads.
+
+Each participant is represented by a ``CallLeg`` on the node that hosts its session. If the participants are on
+different nodes or workers, each step is forwarded as an internode request with the target ``DIRECT``. A call reveals
+each participant's address to the other, so each needs the ``direct`` permission for the other user. See
+``docs/guides/peer-to-peer.md``.
 """
 
 from __future__ import annotations
@@ -46,15 +49,16 @@ PREFIX: Final = "$direct"
 RING: Final = "$direct.ring"
 END: Final = "$direct.end"
 RUNG_MAX: Final = 16
-"""The maximum number of a user's sessions to invite per node, newest first."""
+"""The maximum number of a user's sessions that one node invites to a call. The newest sessions are chosen."""
 IDS_BYTES_MAX: Final = 64
-"""The call ID must end within this many bytes of the start of a body."""
+"""The number of bytes at the start of a forwarded body that are searched for the call ID."""
 
 
 class CallTarget(msgspec.Struct, frozen=True):
     """The intended callee of a call.
 
-    ``ring`` is the invitation to send. ``may`` holds the patterns of the caller's ``direct`` permission.
+    ``ring`` is the invitation to send. ``may`` contains patterns for the users that the caller is permitted to call
+    (its ``direct`` permission).
     """
 
     ring: CallInvite
@@ -78,7 +82,7 @@ class CallLeg:
 
 @implementer(ISignaling)
 class SignalingService:
-    """Manages a node's peer-to-peer calls. It is registered as a plugin so that it sees sessions end.
+    """Manages a node's peer-to-peer calls. It is registered as a plugin so that it is notified when a session ends.
 
     ``servers()`` returns the node's own STUN addresses and whether it offers TURN.
     """
@@ -108,7 +112,8 @@ class SignalingService:
     async def call(self, caller: Session, user: str, session: str, device: str, said: CallInvite) -> CallInvite:
         """Invite a user's clients, or one session, and return the first that accepts.
 
-        ``said`` carries the caller's ``info`` and ``ways``. Raises ``RelayError``.
+        ``said`` contains the fields that the caller supplied for the invitation: its application data (``info``) and
+        the connection methods that it supports (``ways``). Raises ``RelayError``.
         """
         if bool(user) == bool(session):
             raise errors.BadBody("$direct.call needs one of user and session")
@@ -140,9 +145,10 @@ class SignalingService:
         return self._with_local_servers(accepted)
 
     def forward(self, sender: Session, name: str, text: bytes, codec: int) -> Deferred[Any]:
-        """Forward a body of the form ``CALL payload`` to the other party of that call.
+        """Forward ``text``, which consists of a call ID, a space and a payload, to the other party of that call.
 
-        Raises ``NoReceiver``. Other failures are reported asynchronously, as a ``RelayError``.
+        Raises ``NoReceiver`` if the sender is not in that call. For other failures, the returned Deferred fails with a
+        ``RelayError``.
         """
         leg = self.leg(sender, _call_in(text))
         message = Message(kinds.PUSH, name, text, kinds.RAW if codec == kinds.RAW else kinds.TEXT, sender=sender.sender)
@@ -239,8 +245,9 @@ class SignalingService:
     def _ended(self, end: Message, spared: str) -> None:
         """Handle another node's notification that a call has ended.
 
-        If ``end`` has a sender, that session has left the call, so its partner's side is ended. Otherwise, the call is
-        ended for all invited sessions except ``spared``.
+        If ``end`` has a sender, that session has left the call, so the call is ended for the other participant.
+        Otherwise, the invitation is over, and the call is ended for every invited session except ``spared``, the one
+        that accepted.
         """
         for leg in list(self._calls.get(end.body.decode(), {}).values()):
             passed_over = not leg.calling and leg.session.id != spared
@@ -380,8 +387,8 @@ def _end(call: str, leaving: Session | None = None) -> Message:
 
 
 def _known(failure: Failure) -> None:
-    """Ignore the failure to notify another node that a call has ended.
+    """Ignore an error that occurred while notifying another node that a call has ended.
 
-    That node finds out the next time its participant sends something.
+    That node will learn that the call has ended the next time its participant sends something.
     """
     failure.trap(errors.RelayError)

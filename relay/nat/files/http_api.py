@@ -1,11 +1,12 @@
 """The file store's HTTP API: tus 1.0.0 uploads (https://tus.io) and range downloads (RFC 9110 section 14).
 
-    POST /files         Start an upload. Takes ``Upload-Length``, and ``Upload-Metadata`` with ``filename`` and
-                        optionally ``to`` and ``keep_s``. The body may have the first data.
-    HEAD /files/ID      With ``Tus-Resumable``, return the upload offset.
-    PATCH /files/ID     Append data.
-    DELETE /files/ID    Delete the file.
-    GET /files/ID       Download the file or one range. Open to the sender, the recipient and anyone with ``?key=``.
+POST /files         Start an upload. Takes ``Upload-Length``, and ``Upload-Metadata`` with ``filename`` and
+                    optionally ``to`` and ``keep_s``. The body may contain the start of the file.
+HEAD /files/ID      With ``Tus-Resumable``, return the upload offset.
+PATCH /files/ID     Append data.
+DELETE /files/ID    Delete the file.
+GET /files/ID       Download the file or one range. The sender and the recipient may do this, and so may anyone who
+passes the file's secret key as ``?key=``.
 """
 
 from __future__ import annotations
@@ -224,7 +225,11 @@ async def _pieces(repository: FileRepository, stored: StoredFile, wanted: range)
 
 
 def _range(header: bytes, size: int) -> range | None:
-    """Parse a Range header. Return None to send the whole file, as for multiple ranges. Raises ``HttpError``."""
+    """Parse a Range header. Raises ``HttpError`` if the range lies outside the file.
+
+    Return None if the whole file should be sent. That is the case if the header is absent or malformed, or requests
+    several ranges.
+    """
     found = _RANGE.fullmatch(header)
     if found is None or not (found[1] or found[2]) or (found[1] and found[2] and int(found[2]) < int(found[1])):
         return None

@@ -1,8 +1,9 @@
 """A file that is being received, and can be resumed after an interruption.
 
-On disk, the content is stored as a sparse file, followed by the hash of each verified chunk. The file itself therefore
-records which chunks are missing. Writes are not synced. Instead, reopening the file checks each chunk against its hash,
-which also detects torn writes after a power failure.
+The file is divided into fixed-size chunks, and each chunk may arrive in several pieces. On disk, the content is stored
+as a sparse file, followed by the hash of each verified chunk. The hashes show which chunks are still missing. Writes
+are not synced. Instead, each chunk is checked against its hash when the file is reopened. This check also detects
+writes that a power failure left incomplete.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from relay.errors import BadBody, LimitExceeded, Refused, RelayError
 from relay.wire.files import CHUNK_BYTES, HASH_BYTES, ChunkPart, chunk_bytes, chunks_of
 
 BEGUN_MAX: Final = 64
-"""The number of partly received chunks to track. The oldest is dropped first."""
+"""The maximum number of partly received chunks to track. At the limit, the oldest is discarded."""
 _NONE: Final = bytes(HASH_BYTES)
 
 
@@ -64,7 +65,7 @@ def hashes_of(descriptor: int, size: int) -> bytes:
 
 
 def root_of(hashes: bytes | bytearray) -> str:
-    """Return the root hash for a file's concatenated chunk hashes."""
+    """Return a file's root hash, which is the SHA-256 of its concatenated chunk hashes."""
     return hashlib.sha256(hashes).hexdigest()
 
 
@@ -75,7 +76,8 @@ def _hash(descriptor: int, size: int, chunk: int) -> bytes:
 class PartialFile:
     """Writes and verifies the chunks of an incoming file, creating or resuming ``path``.
 
-    ``done`` is the number of verified bytes. Methods block, must not run concurrently, and raise ``RelayError``.
+    ``done`` is the number of verified bytes. The methods do blocking I/O and must not run concurrently. They raise
+    ``RelayError`` on failure.
     """
 
     def __init__(self, path: Path, size: int) -> None:
@@ -173,7 +175,7 @@ class PartialFile:
         return found
 
     def strip(self) -> None:
-        """Remove the trailing hashes after ``seal``."""
+        """Remove the chunk hashes from the end of the file, leaving only its content. Call ``seal`` first."""
         with disk():
             os.ftruncate(self._descriptor, self.size)
         self.sync()

@@ -25,7 +25,7 @@ from relay.wire.files import (
 
 @app.route(files.STORE)
 class FileProcedures:
-    """Uploads, lists and downloads stored files. A file's ID is also its transfer ID."""
+    """Uploads, lists and downloads stored files. The ``transfer`` and ``id`` parameters are both a file's ID."""
 
     def __init__(self, repository: FileRepository) -> None:
         self._store = repository

@@ -1,8 +1,8 @@
 """The node's file store for offline users, with access control, quotas and expiry.
 
 A file's content is stored under its ID, in ``PartialFile`` format. Its metadata is stored in ``ID.json``, which is
-written first and deleted last. Disk operations run in a thread, in request order for each file. A file's full size
-counts against the quotas as soon as its upload starts.
+written first and deleted last. Disk operations run in a thread. The operations on any one file run in the order in
+which they were requested. A file's full size counts against the quotas as soon as its upload starts.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class FileMetadata(msgspec.Struct):
 
     Attributes:
         key: A secret that allows anyone who has it to download the file.
-        root: The root hash. For an HTTP upload it is '' until the file is complete.
+        root: The hash of the file's chunk hashes. For an HTTP upload it is '' until the file is complete.
         expires_at: The expiry, as Unix time.
         offset: The number of bytes of an HTTP upload that are synced to disk.
         whole: Whether the file is complete.
@@ -159,7 +159,7 @@ class FileRepository:
         return stored
 
     def find(self, who: Identity, id_: str, sending: bool = False) -> StoredFile:
-        """Return a complete file that ``who`` sent or is the recipient of.
+        """Return the complete file with the ID ``id_``, provided that ``who`` is its sender or recipient.
 
         If ``sending`` is true, the file must have been sent by ``who``, and it may be incomplete.
         """

@@ -2,8 +2,8 @@
 
 A server that has two addresses also supports NAT behavior discovery (RFC 5780).
 
-To prevent amplification attacks, a response is at most three times the size of its request. Optional attributes that do
-not fit are omitted.
+A response is at most three times the size of its request, so that the server cannot be used to amplify an attack.
+Optional attributes that do not fit are omitted.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ CHANGE_PORT: Final = 2
 class AlternateAddresses(NamedTuple):
     """The address on which a request arrived, and the server's alternate address.
 
-    The two differ in both host and port.
+    The two addresses differ in both host and port.
     """
 
     own: Place
@@ -41,13 +41,16 @@ class BindingResponse(NamedTuple):
 
 
 def answer(datagram: bytes, source: Place) -> bytes | None:
-    """Return the response to ``datagram``, or None to ignore it. For servers that have only one address."""
+    """Return the response to ``datagram``, or None to ignore it. Use this if the server has only one address."""
     response = answer_at(datagram, source, None)
     return None if response is None else response.datagram
 
 
 def answer_at(datagram: bytes, source: Place, corners: AlternateAddresses | None) -> BindingResponse | None:
-    """Return the response to ``datagram``, or None to ignore it. Supports servers with an alternate address."""
+    """Return the response to ``datagram``, or None to ignore it.
+
+    ``corners`` contains the server's two addresses, or is None if the server has only one.
+    """
     try:
         request = stun.decode(datagram)
     except RemoteProtocolError:

@@ -1,4 +1,7 @@
-"""One side of a UDP hole punching attempt between two NATs. The sides coordinate by signaling through the node.
+"""Performs one side of a UDP hole punching attempt between two hosts that are behind NATs.
+
+Each side sends probe datagrams to the other until a probe is answered. The sides coordinate by sending the signals
+"opened", "many", "done" and "missed" through the node:
 
 ::
 
@@ -7,13 +10,16 @@
                                                     │ "many"; the other then probes random ports
                                                     └─ a probe is answered: ``found``
 
-Low-TTL probes open the local NAT but expire before they reach the remote one. This matters because a NAT without a
-firewall assigns a different port if an unsolicited datagram arrives first. Each step waits for the peer's signal rather
-than a timer, so a late signal or a stalled process only delays the attempt.
+Some NATs have no firewall. If a datagram from the peer reaches such a NAT before the host behind it has sent anything
+to that peer, the NAT assigns the host a different port. To avoid this, the first probes have a low time-to-live (TTL).
+They create a mapping in the local NAT, but expire before they reach the remote NAT. Each step waits for the peer's
+signal instead of a timer, so a late signal or a stalled process only delays the attempt.
 
-A probe is a STUN binding request signed with a per-attempt key (RFC 8445 section 7.2.2). Its receiver replies, and
-probes the actual source address in turn. Ports that the peer did not announce are probed only on the address that the
-node sees for it, at most ``PROBES_MAX`` in total and fewer than 400 per second.
+A probe is a STUN binding request signed with a per-attempt key (RFC 8445 section 7.2.2). The side that receives a probe
+replies to it, and also sends a probe of its own to the address from which it came.
+
+The attempt may also guess ports that the peer did not announce. Guesses are sent only to the IP address from which the
+peer is connected to the node. At most ``PROBES_MAX`` ports are guessed, at a rate of fewer than 400 per second.
 """
 
 from __future__ import annotations
@@ -34,11 +40,14 @@ Word = Literal["opened", "many", "done", "missed"]
 
 ROUND_TICKS: Final = (0, 1, 2, 4, 8, 16, 32)
 BIRTHDAY_TICK: Final = 8
-"""The tick at which the birthday method starts. A peer whose NAT does no filtering will have been reached by then."""
+"""The tick at which the birthday method (probing random ports) starts.
+
+If the peer's NAT does not filter incoming datagrams, the ordinary probes will already have succeeded by then.
+"""
 QUIET_TICKS: Final = 20
-"""How long to wait for replies in flight after both sides are done."""
+"""How many ticks to wait for late replies after both sides have sent all their probes."""
 BACK_TICKS: Final = 4
-"""The interval between probes back to an address from which a probe arrived."""
+"""Once a probe has arrived from an address, that address is probed repeatedly, this many ticks apart."""
 LOCAL_MAX: Final = 4
 HEARD_MAX: Final = 8
 PREDICTED: Final = 20
@@ -56,10 +65,13 @@ PRIORITY: Final = 110 << 24 | 65_535 << 8 | 255
 
 
 class PunchIO(Protocol):
-    """The I/O that a ``HolePuncher`` needs. Sockets are numbered, and 0 is the one used for NAT detection."""
+    """The I/O operations that a ``HolePuncher`` needs.
+
+    Sockets are identified by numbers. Socket 0 is the socket that was used for NAT detection.
+    """
 
     def send(self, socket: int, datagram: bytes, place: Place, life: int) -> None:
-        """Send a datagram. ``life`` is the TTL, or 0 for the default."""
+        """Send a datagram to the address ``place``. ``life`` is the TTL, or 0 for the default."""
 
     def more(self, count: int) -> range:
         """Open up to ``count`` more sockets and return their numbers."""
@@ -70,7 +82,10 @@ class PunchIO(Protocol):
 
 @attrs.frozen
 class PeerCandidates:
-    """One side's candidates and NAT profile. ``name`` and ``key`` are the ICE username fragment and password."""
+    """The addresses at which one side may be reachable, and the type of its NAT.
+
+    ``name`` and ``key`` are the ICE username fragment and password.
+    """
 
     name: str
     key: bytes
@@ -108,8 +123,8 @@ class PunchResult:
 def named_places(own: PeerCandidates, other: PeerCandidates) -> list[Place]:
     """Return those of the peer's candidate addresses that are safe to probe.
 
-    A private address qualifies only if the peer may be on the same network. A loopback address qualifies only if this
-    side also uses loopback. Link-local addresses never qualify.
+    A private address qualifies only if the peer may be on the same network. A loopback address qualifies only if one of
+    this side's own addresses is a loopback address. Link-local addresses never qualify.
     """
     here, there = own.profile.outside, other.profile.outside
     allowed = {"public", "private"}
@@ -209,12 +224,14 @@ class HolePuncher:
                 self.found = PunchResult(socket, source, "birthday" if hit else how)
 
     def _predicted(self) -> Iterator[Place]:
-        """Yield the ports that the peer's NAT is expected to assign next, assuming that it assigns them in regular
-        steps.
+        """Yield the addresses that the peer's NAT is expected to assign next.
 
-        If both NATs assign ports in steps, one side tries only every second port. This lets the two sides meet even if
-        other hosts have taken ports in the meantime. Suppose that m ports were taken on the remote NAT, and k on the
-        local NAT. Then this side's probe number m + k meets the other side's probe number m + 2k.
+        The prediction assumes that the NAT assigns ports in regular steps.
+
+        If both NATs work in that way, the calling side tries only every second port. Its guesses then advance twice as
+        fast as the other side's, so the two sequences line up at some point, even if other hosts have taken ports in
+        the meantime. Suppose that m ports were taken on the remote NAT, and k on the local NAT. Then the calling side's
+        probe number m + k uses the same pair of ports as the other side's probe number m + 2k.
         """
         step = self._other.profile.step
         if self._plan.method != "predict" or self._guessed is None or not 0 < abs(step) <= STEP_MAX:

@@ -1,16 +1,19 @@
 """Detects the type of NAT in front of a socket by comparing the addresses that STUN servers report.
 
-    easy       Every server saw the same address and port, so peers will too.
+The result is one of these types:
+
+    easy       Every server saw the same address and port, so peers will see them too.
     stepping   The ports advance in small steps, so the next one can be predicted.
     random     The ports follow no pattern.
     unknown    Only one server replied.
-    silent     No server replied: there is none, or UDP is blocked.
+    silent     No server replied: either none is available, or UDP is blocked.
 
 The first server is also queried with low IP time-to-live (TTL) values. The lowest TTL that gets a reply approximates
-the number of hops to that server. A datagram sent with half of that TTL passes the local NATs, but expires before it
-reaches the peer's NAT.
+the number of hops to that server. Hole punching uses half of that TTL for its first probes, which must pass the local
+NATs but expire before they reach the peer's NAT.
 
-Time is counted in ticks instead of read from a clock, so that a stalled process does not time out early.
+Timeouts are measured by counting calls to ``tick`` instead of reading a clock, so that a stalled process does not time
+out early.
 """
 
 from __future__ import annotations
@@ -31,10 +34,10 @@ Kind = Literal["easy", "stepping", "random", "unknown", "silent"]
 TICK_S: Final = 0.025
 SERVERS_MAX: Final = 4
 STEP_MAX: Final = 16
-"""Ports further apart than this are considered random."""
+"""If consecutively assigned ports differ by more than this, the NAT is classified as ``random``."""
 LIVES: Final = (4, 6, 8, 12)
 LIFE_FAR: Final = 7
-"""The probe TTL to use if the server is further away than all of ``LIVES``."""
+"""The TTL for hole punching probes if none of the low TTLs in ``LIVES`` is enough to reach the server."""
 AGAIN_TICKS: Final = (4, 12, 28, 48)
 SOME_TICKS: Final = 20
 """How long to wait for the other servers after the first reply."""
@@ -44,8 +47,8 @@ NONE_TICKS: Final = 80
 class NatProfile(msgspec.Struct, frozen=True, omit_defaults=True):
     """The type of a NAT and how it maps addresses.
 
-    ``outside`` is the public address that the last STUN server saw. ``step`` is the increment between the ports that
-    the NAT assigns, if it has one.
+    ``outside`` is the public address that the last STUN server saw. If the NAT assigns ports in regular steps, ``step``
+    is the difference between consecutive ports.
     """
 
     kind: Kind = "silent"
@@ -93,7 +96,7 @@ class NatDetector:
 
     @property
     def seen(self) -> list[Place]:
-        """The mapped addresses reported so far."""
+        """This socket's public address as reported by each server that has replied so far."""
         return [each for each in self._seen.values() if each is not None]
 
     def start(self) -> None:

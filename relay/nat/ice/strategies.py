@@ -29,10 +29,11 @@ METHODS: Final[dict[tuple[Kind, Kind], tuple[Method, ...]]] = {
     ("random", "unknown"): ("birthday-caller",),
     ("unknown", "unknown"): ("dial", "birthday-callee", "birthday-caller"),
 }
-"""The methods for each (caller, callee) pair of NAT types. Other pairs only dial."""
+"""The methods for each (caller, callee) pair of NAT types. Pairs that are not listed use only ``dial``."""
 PRIOR_TRIES: Final = 8
-"""The number of attempts that the default order of methods counts for, so that a single failure does not change the
-order.
+"""The weight of the default ranking of methods, expressed as a number of imaginary earlier attempts.
+
+It prevents a single failure from changing the ranking.
 """
 
 
@@ -42,7 +43,10 @@ def methods_for(caller: Kind, callee: Kind) -> tuple[Method, ...]:
 
 
 class StrategyStats:
-    """Counts attempts and successes by NAT types and method. There are only a fixed number of such combinations."""
+    """Counts attempts and successes for each combination of NAT types and method.
+
+    The number of combinations is fixed, so memory use is bounded.
+    """
 
     def __init__(self) -> None:
         self.tried: Counter[tuple[Kind, Kind, Method]] = Counter()

@@ -5,8 +5,9 @@
     type u16 · length u16 · cookie 2112A442 · transaction id, 12 bytes · attributes
     attribute: type u16 · length u16 · value, padded to 4 bytes
 
-The type interleaves method and class: ``method bits 11-7 · C1 · method bits 6-4 · C0 · method bits 3-0``. In "XOR-…"
-attributes, port and address are XORed with the cookie and transaction ID.
+The type field interleaves the bits of the method with the two bits of the message class, C1 and C0:
+``method bits 11-7 · C1 · method bits 6-4 · C0 · method bits 3-0``. In "XOR-…" attributes, the port and address are
+XORed with the cookie and transaction ID.
 
 MESSAGE-INTEGRITY is an HMAC of the preceding bytes, with the length field set as if the message ended after it.
 FINGERPRINT is a CRC of the preceding bytes and comes last. Other attributes after MESSAGE-INTEGRITY are ignored.
@@ -34,9 +35,12 @@ HEADER: Final = struct.Struct(">HH4s12s")
 ATTRIBUTE: Final = struct.Struct(">HH")
 TRANSACTION_BYTES: Final = 12
 MESSAGE_BYTES_MAX: Final = 1280
-"""The size limit for messages other than TURN data, small enough for any path."""
+"""The size limit for messages other than TURN data. It is small enough for the MTU of any network path."""
 ATTRIBUTES_MAX: Final = 128
-"""Bounds the work of parsing an unauthenticated message, since a datagram could hold 16,000 attributes."""
+"""The maximum number of attributes in a message.
+
+A datagram has room for 16,000 attributes, so this limits the work of parsing an unauthenticated message.
+"""
 FINGERPRINT_XOR: Final = 0x5354554E
 
 BINDING: Final = 0x001
@@ -81,7 +85,11 @@ RESPONSE_ORIGIN: Final = 0x802B
 OTHER_ADDRESS: Final = 0x802C
 
 OPTIONAL: Final = 0x8000
-"""Unknown attributes from this number up may be ignored. Those below it cause a request to be rejected."""
+"""The lowest number of an optional attribute.
+
+A receiver may ignore an optional attribute that it does not know. It must reject a request that contains an unknown
+attribute with a lower number.
+"""
 
 BAD_REQUEST: Final = 400
 UNKNOWN_ATTRIBUTE: Final = 420
@@ -92,9 +100,10 @@ class StunMessage:
     """A STUN message.
 
     Attributes:
-        attributes: Values by attribute number. The first duplicate wins, except that XOR-PEER-ADDRESS is a list.
-            A value is a (host, port) pair, str, int, (code, reason) for an error, a tuple of numbers, True for a
-            flag, or bytes for an unknown attribute.
+        attributes: Maps attribute numbers to values. If an attribute is repeated, only its first value is kept. The
+            exception is XOR-PEER-ADDRESS, whose values are collected in a list. Depending on the attribute, a value is
+            a (host, port) pair, a str, an int, a tuple of numbers, or a (code, reason) pair for an error. The value of
+            a flag is True, and the value of an unknown attribute is bytes.
         signed: The number of bytes that MESSAGE-INTEGRITY covers, or 0 if it is absent.
     """
 
@@ -122,7 +131,7 @@ def _read_place(value: bytes, transaction: bytes) -> Place:
 
 
 def _mixed(value: bytes, transaction: bytes) -> bytes:
-    """XOR a port and address with the cookie and transaction ID. This is its own inverse."""
+    """XOR a port and address with the cookie and transaction ID. This both encodes and decodes them."""
     mask = COOKIE + transaction
     mixed = bytes(one ^ other for one, other in zip(value[2:4] + value[4:], mask[:2] + mask, strict=False))
     return value[:2] + mixed
@@ -262,7 +271,10 @@ def is_signed(datagram: bytes, message: StunMessage, key: bytes) -> bool:
 
 
 def unknown_in(message: StunMessage) -> tuple[int, ...]:
-    """Return the attributes that the receiver must understand but does not. A request with any must be rejected."""
+    """Return the numbers of the message's attributes that are mandatory but not supported by this module.
+
+    A request that contains such an attribute must be rejected.
+    """
     return tuple(number for number in message.attributes if number < OPTIONAL and number not in CODECS)
 
 
@@ -278,7 +290,7 @@ def reply(request: StunMessage, attributes: dict[int, Any], key: bytes = b"") ->
 
 
 def plain(source: tuple[Any, ...]) -> Place:
-    """Normalize a socket address by removing any scope ID and unmapping an IPv4-mapped address."""
+    """Normalize a socket address: remove any IPv6 scope ID, and convert an IPv4-mapped address to IPv4."""
     host = source[0].partition("%")[0]
     return host.removeprefix("::ffff:") if "." in host else host, source[1]
 

@@ -4,8 +4,9 @@
 
     listener ─▶ frontend ─▶ routes ─▶ request ─▶ pool ─▶ backend ─▶ connectors: TCP, Unix, tunnel, procedure
 
-``proxy`` holds the active configuration: the operator's table and dynamic routes such as tunnels. ``validation`` checks
-a table and ``versions`` stores earlier ones. ``headers`` rewrites headers, and ``splice`` handles upgraded connections.
-``health`` checks backends, and ``acme`` obtains certificates. ``drivers`` lets HAProxy or nginx do the forwarding from
-the same table.
+The diagram shows the modules that a request passes through. The ``proxy`` module holds the active configuration, which
+consists of the operator's routing table and the routes that tunnels add at run time. ``validation`` checks a table and
+``versions`` stores earlier ones. ``headers`` rewrites headers, and ``splice`` handles upgraded connections. ``health``
+checks backends, and ``acme`` obtains certificates. ``drivers`` lets HAProxy or nginx do the forwarding from the same
+table.
 """

@@ -1,8 +1,8 @@
 """Obtains TLS certificates with ACME (RFC 8555).
 
-This module runs an external ACME client, such as certbot, for each host that has no certificate. It also serves that
-client's challenge files from a directory. The client contacts the certificate authority and writes the certificate
-files that the listener loads.
+This module runs an external ACME client, such as certbot, for each host that has no certificate. The ACME client
+contacts the certificate authority and writes the certificate files, which the listener then loads. This module also
+serves the challenge files that the ACME client writes to prove control of the host.
 """
 
 from __future__ import annotations

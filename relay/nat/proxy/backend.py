@@ -3,7 +3,8 @@
     up ──fall checks fail──▶ down ──rise checks pass──▶ starting ──slow_start_s──▶ up
      └──fails_max requests fail──▶ resting ──rest_s──────▲
 
-The labels name settings. ``fall`` and ``rise`` are the numbers of consecutive health checks that must fail or pass.
+The words on the arrows refer to the pool's settings. ``fall`` and ``rise`` are the numbers of consecutive health checks
+that must fail or pass.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ State = Literal["up", "starting", "resting", "down", "draining", "removed"]
 
 
 class ConnectionUser(Protocol):
-    """The object that is currently using a backend connection, such as a request or a health check."""
+    """The request, health check or other object that is currently using a backend connection."""
 
     def received(self, data: bytes) -> None:
         """Handle data from the backend."""
@@ -48,7 +49,7 @@ class BackendConnection(protocol.Protocol):
         self.usable = True
 
     def drop(self) -> None:
-        """Abort the connection without notifying its user."""
+        """Abort the connection without notifying its ``ConnectionUser``."""
         self.user = None
         if self.usable and self.transport is not None:
             self.usable = False
@@ -67,7 +68,10 @@ class BackendConnection(protocol.Protocol):
             self.transport.setTcpNoDelay(True)
 
     def dataReceived(self, data: bytes) -> None:
-        """Pass data to the user. Unsolicited data aborts the connection, so it cannot pose as the next response."""
+        """Pass data to the object that is using the connection.
+
+        If the connection is idle, abort it. Otherwise the data could be mistaken for the response to the next request.
+        """
         if self.user is None:
             self.backend.forget(self)
             self.drop()
@@ -75,7 +79,7 @@ class BackendConnection(protocol.Protocol):
             self.user.received(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
-        """Notify the user, or remove the connection from the idle list."""
+        """Notify the ``ConnectionUser``, or remove the connection from the idle list if it was not in use."""
         self.usable = False
         user, self.user = self.user, None
         if user is None:
@@ -89,8 +93,9 @@ class Backend:
 
     Attributes:
         active: The number of requests in flight.
-        share: The current effective weight.
-        mark: The sticky cookie value. It is the same on all nodes and does not reveal the address.
+        share: The weight that load balancing currently uses. It is reduced during slow start.
+        mark: The cookie value that identifies this backend in sticky sessions. It is the same on all nodes and does not
+            reveal the address.
         since: When the backend was added or recovered.
     """
 
@@ -141,7 +146,7 @@ class Backend:
             self.idle.remove(link)
 
     def close_idle(self, before: float = float("inf")) -> None:
-        """Close the connections that have been idle since before the time ``before``."""
+        """Close the connections that became idle earlier than the timestamp ``before``."""
         old = [each for each in self.idle if each.since < before]
         del self.idle[: len(old)]
         for link in old:

@@ -15,13 +15,17 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
 OUTPUT_BYTES_MAX: Final = 2000
-"""How much of the end of a program's output to keep for the log."""
+"""The number of bytes of a program's most recent output that are kept for the log."""
 SYSTEM: Final = "/usr/local/sbin:/usr/sbin:/sbin"
-"""Directories that contain servers but are often missing from a user's PATH."""
+"""Directories in which server programs are installed, but which are often missing from a user's PATH."""
 
 
 class ProcessResult(NamedTuple):
-    """A process's outcome. ``good`` means exit status 0. ``said`` is the end of its output, or the exit reason."""
+    """The outcome of a process.
+
+    ``good`` is True if the exit status was 0. ``said`` is the last part of the process's output, or the reason for its
+    exit if there was no output.
+    """
 
     good: bool
     said: str

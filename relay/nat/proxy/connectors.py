@@ -1,4 +1,4 @@
-"""Connectors, which open a byte stream to a backend. The proxy needs nothing else from a backend."""
+"""Connectors, which open a byte stream to a backend. Anything that can provide a stream can be a backend."""
 
 from __future__ import annotations
 
@@ -27,22 +27,26 @@ class Connector(Protocol):
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
         """Connect ``protocol`` to the backend, for a request from ``client``.
 
-        The result can be cancelled, and fires after ``makeConnection``. The transport must support writing, closing,
-        aborting, pausing and registering a streaming producer. None of those methods may call ``connectionLost``
-        synchronously.
+        Return a cancellable Deferred that fires after ``protocol.makeConnection`` has been called. The transport must
+        support writing, closing, aborting, pausing and registering a streaming producer. None of those methods may call
+        ``connectionLost`` synchronously.
         """
 
 
 Seen = Callable[[str, str, int, float, str], object]
-"""Called after each request with its method, target, status (0 if none), duration in seconds and client address."""
+"""A callback that is called after each request.
+
+Its arguments are the method, the request target, the response status (0 if there was no response), the duration in
+seconds and the client's address.
+"""
 
 
 @attrs.frozen
 class DynamicBackend:
     """A backend together with its connector. Tunnels, for example, register such backends at run time.
 
-    ``name`` is unique among the backends registered together. If ``shared`` is False, each request gets its own stream,
-    because the stream identifies the client.
+    ``name`` is unique among the backends registered together. If ``shared`` is False, connections to the backend are
+    not reused. This is necessary if the backend is told the client's address when a connection opens.
     """
 
     name: str

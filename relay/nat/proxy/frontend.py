@@ -25,15 +25,16 @@ NO_ROUTE: Final = HTTPStatus.NOT_FOUND, "there is no route for this host and pat
 NOT_ADMITTED: Final = HTTPStatus.FORBIDDEN, "this address may not use this route"
 NO_PATH: Final = HTTPStatus.METHOD_NOT_ALLOWED, "this proxy takes requests for paths only"
 HALF_CLOSED_S: Final = 10.0
-"""How long a client that has stopped sending waits for its response to begin."""
+"""How long to keep a half-closed client connection open while waiting for the response to begin."""
 
 
 @implementer(IHalfCloseableProtocol)
 class ProxyConnection(HttpConnection):
     """A client's connection, which still gets its response if the client half-closes after a request.
 
-    A client that has left looks the same until something is written to it. Its request is therefore abandoned if the
-    response has already begun, or does not begin within ``HALF_CLOSED_S``.
+    Until something is written to the connection, a half-close cannot be distinguished from a disconnect. The proxy
+    therefore waits at most ``HALF_CLOSED_S`` for the response to begin. If the client closes its side after the
+    response has begun, the request is abandoned immediately.
     """
 
     __slots__ = ("_half_closed",)
@@ -43,11 +44,11 @@ class ProxyConnection(HttpConnection):
         self._half_closed = False
 
     def finished(self, keep: bool) -> None:
-        """Finish the current request, and close the connection if no other can follow."""
+        """Finish the current request, and close the connection if it cannot be used for another request."""
         super().finished(keep and not self._half_closed)
 
     def readConnectionLost(self) -> None:
-        """Handle the end of the client's data."""
+        """Handle the client closing its sending side of the connection."""
         exchange = self.exchange
         if isinstance(exchange, RequestForwarder) and exchange.awaits_response:
             self._half_closed = True
@@ -162,7 +163,7 @@ class ProxyFrontend(HttpFactory):
 def client_of(
     connection: HttpConnection, head: ParsedHead, locality: ClientAddressResolver, admits: Callable[[str], bool]
 ) -> tuple[str, headers.RequestHeaders]:
-    """Return a request's client address and the headers to forward. Raises ``HttpError`` if it is not admitted."""
+    """Return a request's client address and the headers to forward. Raises ``HttpError`` if the address is blocked."""
     client = connection.client
     address, trusted = client.host, locality.trusts(client.host)
     if trusted:

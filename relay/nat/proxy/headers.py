@@ -1,8 +1,9 @@
 """Rewrites HTTP headers for the reverse proxy.
 
-Headers are always regenerated, so the sender's Content-Length and Transfer-Encoding are never passed on as is.
-Hop-by-hop headers (RFC 9110 section 7.6.1) are removed from requests. So are forwarding headers that the client
-supplied, even if they are spelled with ``_`` instead of ``-``. Ambiguous responses are rejected.
+The proxy always writes its own Content-Length and Transfer-Encoding headers, instead of copying the sender's. It
+removes hop-by-hop headers (RFC 9110 section 7.6.1) from requests. It also removes forwarding headers that the client
+supplied, such as X-Forwarded-For, even if they are spelled with ``_`` instead of ``-``. A response is rejected if its
+length is ambiguous.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from relay.http.head import CHUNKED, REMEMBERED_BYTES_MAX
 from relay.http.message import Headers
 
 UNTIL_CLOSED: Final = -2
-"""The ``length`` of a body that ends with its connection."""
+"""The value of ``ResponseHeaders.length`` for a body that continues until the connection closes."""
 
 HOP_BY_HOP: Final = frozenset((
     b"connection", b"keep-alive", b"proxy-connection", b"proxy-authenticate", b"proxy-authorization", b"te", b"trailer",
@@ -27,7 +28,10 @@ HOP_BY_HOP: Final = frozenset((
 WRITTEN_HERE: Final = HOP_BY_HOP | {
     b"host", b"expect", b"http2-settings", b"forwarded", b"x-real-ip", b"x-request-id", b"proxy",
 }  # fmt: skip
-"""Request headers that are never copied. ``Proxy`` is listed because CGI turns it into ``HTTP_PROXY``."""
+"""Request headers that are never copied to the backend.
+
+``Proxy`` is included because a CGI backend would turn it into the ``HTTP_PROXY`` environment variable.
+"""
 
 _WORD: Final = re.compile(rb"[\w.:=@/+-]{1,200}", re.ASCII)
 _ANSWER: Final = re.compile(
@@ -47,7 +51,7 @@ class RequestHeaders(msgspec.Struct):
         lines: The header lines for the backend.
         upgrade: The requested upgrade protocol, if any.
         id: The request ID from a trusted proxy, if any.
-        secure: Whether the request reached the first proxy over TLS.
+        secure: Whether the request was sent over TLS by the original client.
     """
 
     lines: bytes
@@ -95,7 +99,7 @@ class ResponseHeaders(msgspec.Struct):
     """A backend's parsed response headers.
 
     Attributes:
-        lines: The status line and headers for the client, without framing headers.
+        lines: The status line and headers for the client, without Content-Length and Transfer-Encoding.
         keep: Whether the backend connection can be reused.
     """
 

@@ -16,7 +16,10 @@ from relay.util.timer_wheel import TimerEntry, TimerWheel
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] (\d\d\d)")
 STATUS_BYTES: Final = len(b"HTTP/1.1 200")
 READ_BYTES_MAX: Final = 65_536
-"""Responses are read to the end, up to this size, so that the backend does not log a reset."""
+"""The maximum number of bytes to read from the response to a health check.
+
+Only the status matters, but closing the connection early would make the backend log a connection reset.
+"""
 
 
 class HealthChecker:
@@ -45,7 +48,7 @@ class HealthChecker:
 class HealthCheck(TimerEntry):
     """Checks the health of one backend.
 
-    It has a single timer. During a check, the timer is the timeout. Between checks, it starts the next one.
+    One timer serves two purposes. During a check, it enforces the timeout. Between checks, it schedules the next check.
     """
 
     def __init__(self, pool: Pool, backend: Backend, wheel: TimerWheel) -> None:
@@ -58,7 +61,7 @@ class HealthCheck(TimerEntry):
         self._first = b""
         self._size = 0
         self._against = 0
-        """The number of consecutive results that contradict the backend's current state."""
+        """The number of consecutive checks that have failed while the backend is up, or passed while it is down."""
 
     def end(self) -> None:
         """Abort any running check and cancel the timer."""

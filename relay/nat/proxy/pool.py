@@ -1,11 +1,13 @@
 """Load balancing: chooses the backend in a pool for each request.
 
-    round_robin        Each backend in turn.
-    weighted           Smooth weighted round robin: weights 2 and 1 give a b a, not a a b.
-    least_connections  The backend with the fewest requests in flight relative to its weight.
-    two_choices        The less loaded of two random backends, so that nodes do not all pick the same one.
-    hash               Rendezvous hashing: adding or removing a backend moves only its own keys.
-    cookie             Sticky sessions: new clients are balanced by weight, and a cookie pins them.
+A pool uses one of these policies:
+
+round_robin        Each backend in turn.
+weighted           Smooth weighted round robin: weights 2 and 1 give a b a, not a a b.
+least_connections  The backend with the fewest requests in flight relative to its weight.
+two_choices        The less loaded of two random backends, so that nodes do not all pick the same one.
+hash               Rendezvous hashing: adding or removing a backend affects only the keys that map to it.
+cookie             Sticky sessions: new clients are balanced by weight, and a cookie keeps each on its backend.
 """
 
 from __future__ import annotations
@@ -24,14 +26,14 @@ from relay.nat.proxy.backend import Backend
 log = Logger(namespace="relay.proxy")
 
 SHARE_MIN: Final = 0.1
-"""The fraction of its weight with which a backend begins slow start."""
+"""The fraction of its configured weight that a backend has at the beginning of slow start."""
 
 
 class Pool:
     """A group of backends with a balancing policy.
 
     ``changed()`` is called when a backend's state or effective weight changes. ``answers`` counts responses by status
-    class.
+    class (2xx, 3xx and so on).
     """
 
     def __init__(self, name: str, now: Callable[[], float], changed: Callable[[], None]) -> None:
@@ -57,7 +59,7 @@ class Pool:
     def choose(self, key: bytes = b"", tried: Collection[Backend] = ()) -> Backend | None:
         """Choose a backend for a request, skipping those in ``tried``. Return None if none is available.
 
-        ``key`` is the request's value for the ``hash`` or ``cookie`` policy.
+        ``key`` is the value to hash under the ``hash`` policy, or the request's cookie under the ``cookie`` policy.
         """
         ready, options = self._ready, self.options
         if self._even and ready and not tried:
@@ -112,7 +114,7 @@ class Pool:
         self.review()
 
     def tick(self) -> None:
-        """End expired suspensions and advance slow starts."""
+        """Reactivate backends whose suspension has ended, and raise the weights of backends in slow start."""
         if any(each.rests_until or each.starting for each in self.backends):
             self.review()
 

@@ -1,9 +1,10 @@
-"""Uses a relay procedure as a proxy backend: each HTTP request becomes a call, and its result the response.
+"""Uses a relay procedure as a proxy backend: each HTTP request becomes a call, whose result is the response.
 
     call     {"method", "path", "query", "headers": {name: value}, and "body": text, or "data": Base64 if binary}
     result   {"status": 200, "headers": {name: value or values}, "body": text or any other value, or "data": Base64}
 
-The proxy treats it like any other backend, by connecting to a ``relay.http`` server through an in-memory pipe.
+The procedure is wrapped in a ``relay.http`` server, to which the proxy connects through an in-memory pipe. The proxy
+can therefore treat a procedure like any other backend.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ from relay.util.timer_wheel import TimerWheel
 log = Logger(namespace="relay.proxy")
 
 HEAD_BYTES_MAX: Final = 1_048_576
-"""A generous limit, since the listener has already limited the headers and the proxy adds only a few."""
+"""The size limit for request headers.
+
+It can be generous, because the listener has already applied its own limit and the proxy adds only a few headers.
+"""
 STATUS_OF: Final[dict[type[Exception], int]] = {
     errors.NoProvider: HTTPStatus.SERVICE_UNAVAILABLE, errors.DeadlineExceeded: HTTPStatus.GATEWAY_TIMEOUT,
 }  # fmt: skip

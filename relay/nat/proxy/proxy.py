@@ -1,7 +1,7 @@
 """The reverse proxy's active configuration: the operator's routing table plus dynamic routes such as tunnels.
 
-Each change atomically replaces the ``RouteIndex``. Pools and backends that remain keep their health state and
-connections. A removed backend finishes its requests first.
+Each change atomically replaces the ``RouteIndex``. If a pool or backend still exists after the change, it keeps its
+health state and connections. A backend that is removed is allowed to finish its current requests.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Proxy:
     Args:
         opener: Creates the connector for a backend address.
         pass_on: Hands a transport over to another protocol.
-        https_port: Returns the port suffix for HTTPS redirects, such as ':8443' or ''.
+        https_port: Returns the text to append to the host name in an HTTPS redirect, such as ':8443' or ''.
 
     Attributes:
         now: The time of the last tick.
@@ -71,7 +71,7 @@ class Proxy:
         self.pools: dict[str, Pool] = {}
         self.offers: dict[str, DynamicRoute] = {}
         self.leaving: list[tuple[Pool, Backend]] = []
-        """Backends that were removed, and still have requests."""
+        """Backends that have been removed but still have requests in flight."""
         self.watchers: list[Callable[[], None]] = []
         self.refused = 0
         self.spliced = 0
@@ -117,7 +117,7 @@ class Proxy:
 
         Raises:
             BadName: The route is invalid.
-            Conflict: The route would shadow one of the operator's routes for the same host, or duplicates another
+            Conflict: The route would shadow one of the operator's routes for the same host, or would duplicate another
                 dynamic route.
             LimitExceeded: There are too many dynamic routes.
         """

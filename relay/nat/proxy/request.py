@@ -8,10 +8,11 @@ conditions hold:
 - It was sent on a reused connection that then closed without a response. The backend may have been closing that
   connection as idle just as the request was sent.
 
-After a 101 response, the ``splice`` module takes over.
+After a 101 (Switching Protocols) response, the ``splice`` module takes over the connection.
 
-The forwarder takes the place of the ``HttpExchange`` in a ``relay.http`` connection. It uses callbacks, so a small
-request needs neither a coroutine nor a Deferred if an idle connection is available.
+A ``relay.http`` connection normally handles each request with an ``HttpExchange``. For proxied requests, it uses a
+``RequestForwarder`` instead. The forwarder is written with callbacks, so it can forward a small request over an idle
+backend connection without creating a coroutine or a Deferred.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ LATE: Final = HttpError(HTTPStatus.GATEWAY_TIMEOUT, "the backend did not answer 
 
 
 class RequestForwarder:
-    """Forwards one request. ``target`` is the request target for the backend, and ``address`` is the client's."""
+    """Forwards one request.
+
+    ``target`` is the request target to send to the backend, and ``address`` is the client's address.
+    """
 
     __slots__ = (
         "_address", "_answering", "_backend", "_began", "_chunked", "_connection", "_cookie", "_framing", "_head",
@@ -79,7 +83,7 @@ class RequestForwarder:
         self._backend: Backend | None = None
         self._link: BackendConnection | None = None
         self._framing: Framing | None = None
-        """None if the response body ends when the connection closes."""
+        """The parser that finds the end of the response body, or None if the body ends when the connection closes."""
         self._held = self._cookie = b""
         self._status = self._interim = 0
         self._answering = self._upgrading = self._chunked = self._keep = self._reusable = self._paused = False
@@ -99,7 +103,7 @@ class RequestForwarder:
 
     @property
     def awaits_response(self) -> bool:
-        """Whether the request is complete, is not an upgrade, and has no response yet."""
+        """Whether the whole request has arrived and its response has not begun. Always False for an upgrade."""
         return not self._status and not self._request_headers.upgrade and (self.body is None or self.body.whole)
 
     def start(self) -> None:

@@ -1,8 +1,11 @@
 """Matches requests to proxy routes by host and path.
 
-Paths are normalized as a backend would read them (``%61`` as ``a``, ``//`` as ``/``), so that another spelling cannot
-bypass a route's ``allow`` list. Backends disagree about ``.`` and ``..`` segments, so those are rejected. They also
-disagree about ``;`` parameters, so a path is rejected if removing them would change its route.
+A client must not be able to bypass a route's ``allow`` list by spelling a path differently. Paths are therefore
+normalized before matching, as a backend would normalize them: ``%61`` becomes ``a``, and ``//`` becomes ``/``.
+
+Backends differ in how they interpret ``.`` and ``..`` segments, so paths that contain them are rejected. Some backends
+also strip ``;`` parameters, as in ``/admin;x=1``. A path is rejected if it would match a different route without its
+parameters.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ if TYPE_CHECKING:
     from relay.nat.proxy.pool import Pool
 
 EXACT: Final = 1000
-"""The specificity of an exact host, which is higher than that of any wildcard host."""
+"""The score of an exact host name when routes are ranked. It is higher than the score of any wildcard host."""
 
 _SLASHES: Final = re.compile(r"//+")
 _PARAMETERS: Final = re.compile(r";[^/]*")

@@ -12,7 +12,7 @@ from relay.nat.proxy.backend import BackendConnection
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
 CLOSE_S: Final = 30.0
-"""How long one side has to read the remaining data after the other closes."""
+"""After one connection closes, how long the peer on the other connection may take to read the remaining data."""
 
 
 class Splice(TimerEntry, protocol.Protocol):

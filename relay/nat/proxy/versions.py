@@ -1,7 +1,8 @@
 """Stores recent versions of the proxy's routing table in a file, for rollback and to survive restarts.
 
-At start-up or reload, the table in the configuration file becomes a new version only if it has been edited since it was
-last loaded. Otherwise the operator's latest change stays active.
+The table can be changed in two places: in the configuration file, and at run time through the admin API. At start-up or
+reload, the table in the file becomes a new version only if it has been edited since it was last loaded. Otherwise, the
+latest run-time change stays active.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 
     external client ─▶ port or proxy ─▶ TunnelEndpoint ─▶ Tunnel ─▶ MeteredStream ─▶ ServerMuxSession ══▶ client
 
-A client manages its tunnels through its authenticated session (``procedures``). The data uses a separate multiplexed
-connection, the carrier (``mux_session``), and bypasses the message router. ``registry`` tracks open tunnels, ``quotas``
-limits them, and ``http_ingress`` connects them to the reverse proxy.
+A client manages its tunnels by calling ``procedures`` in its authenticated session. The tunnels' data bypasses the
+message router. It travels over a separate multiplexed connection, called the carrier, which ``mux_session`` implements.
+``registry`` tracks open tunnels, ``quotas`` limits them, and ``http_ingress`` connects them to the reverse proxy.
 """

@@ -36,7 +36,10 @@ class Ingress(Protocol):
         """Handle a change in the endpoint's tunnels or their availability."""
 
     def secret_for(self, tunnel: Tunnel) -> bytes:
-        """Return a new secret for the tunnel's direct UDP path, or b'' if it has none."""
+        """Return a new secret that authenticates the tunnel client when it sends datagrams directly over UDP.
+
+        Return b'' if this ingress does not support that.
+        """
 
     def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
         """Send a datagram from the tunnel client to the external client that ``flow`` identifies."""
@@ -46,7 +49,7 @@ class Ingress(Protocol):
 
 
 class Tunnel:
-    """One client's tunnel behind an endpoint.
+    """A tunnel to one client. Several tunnels can serve the same ``TunnelEndpoint``.
 
     Attributes:
         bytes: The bytes transferred in each direction.
@@ -104,7 +107,7 @@ class Tunnel:
         return max(each[direction].take(size, now) for each in (self._buckets, account.buckets) if each is not None)
 
     def lets_pass(self, direction: int, size: int) -> bool:
-        """Charge a datagram and return True, or return False if it exceeds the rate limit or quota."""
+        """Return whether the rate limit and quota allow a datagram of ``size`` bytes, and charge for it if so."""
         if self.count(direction, 0) or self.account.spent:
             self.refused += 1
             return False
@@ -113,7 +116,7 @@ class Tunnel:
 
 
 class TunnelEndpoint:
-    """A public tunnel name, with its ingress and the tunnels that serve it.
+    """A public tunnel name, with its port or proxy route (the ingress) and the tunnels that serve it.
 
     Args:
         wanted: The first tunnel's request, with the name and host filled in.
@@ -131,7 +134,7 @@ class TunnelEndpoint:
         self.door = make_ingress(self)
 
     def usable(self) -> list[Tunnel]:
-        """Return the healthy tunnels. Tunnels whose client is disconnected are returned only if there are no others."""
+        """Return the healthy tunnels whose client is connected. If there are none, return all healthy tunnels."""
         healthy = [each for each in self.tunnels if each.healthy]
         return [each for each in healthy if each.carrier.attached] or healthy
 

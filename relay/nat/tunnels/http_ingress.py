@@ -121,7 +121,10 @@ class ByteStream(Protocol):
 
 
 class StreamTransport:
-    """Adapts a stream as a Twisted transport for ``protocol``. ``open_stream`` is given the stream's sink."""
+    """Adapts a tunnel stream so that ``protocol`` can use it as a Twisted transport.
+
+    ``open_stream(sink)`` opens the stream. This object passes itself as the sink, which receives the stream's data.
+    """
 
     def __init__(self, open_stream: Callable[[StreamTransport], ByteStream], protocol: IProtocol, soon: Soon) -> None:
         self._protocol: IProtocol | None = protocol
@@ -174,7 +177,7 @@ class StreamTransport:
         self.loseConnection()
 
     def closed(self, why: str) -> None:
-        """Notify the protocol in a later reactor iteration."""
+        """Notify the protocol that the stream has closed, in a later reactor iteration."""
         protocol, self._protocol = self._protocol, None
         if protocol is not None:
             reason = Failure(ConnectionLost(why) if why else ConnectionDone())

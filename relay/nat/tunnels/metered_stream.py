@@ -56,7 +56,7 @@ class MeteredStream:
         self._stream.pause()
 
     def resume(self) -> None:
-        """Resume delivery, unless the rate limit is pausing it."""
+        """Resume delivery, unless it is also paused because the rate limit was exceeded."""
         self._paused = False
         if self._waits[1] is None:
             self._stream.resume()
@@ -75,7 +75,7 @@ class MeteredStream:
         self._sink.ended()
 
     def closed(self, why: str) -> None:
-        """Release the stream's quota and notify the sink."""
+        """Stop counting the stream against the user's quota, and notify the sink that it has closed."""
         self._leave()
         self._sink.closed(why)
 

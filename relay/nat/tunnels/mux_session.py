@@ -1,15 +1,17 @@
 """The node's side of a carrier: the multiplexed connection that carries a client's tunnel data.
 
-A carrier survives reconnects. The client identifies it with a secret ticket.
+A carrier outlives its network connection. When the client reconnects, it resumes the carrier by presenting a secret
+ticket.
 
 ::
 
     created ── handshake ──▶ attached ── connection lost ──▶ disconnected ── tunnels.away_s ──▶ closed
                                 ▲────────────── handshake ────────┘
 
-Data flows only while a relay session owns the carrier. When that session ends, the connection is closed. New
-connections are rejected until a session of the same user presents the ticket. A kicked client therefore loses access
-immediately, while a client that merely reconnects loses no data.
+Each carrier belongs to a relay session, and data flows only while that session exists. When the session ends, the
+carrier's connection is closed. The carrier then rejects connections until another session of the same user claims it by
+presenting the ticket. As a result, a client that an administrator disconnects loses access immediately, but a client
+that merely reconnects loses no data.
 """
 
 from __future__ import annotations
@@ -43,11 +45,12 @@ class MuxConnection(Protocol):
 class ServerMuxSession:
     """A client's tunnels and streams, and the connection that currently carries them.
 
-    ``ended(carrier)`` is called once, when it closes.
+    This object is also called a carrier. ``ended(carrier)`` is called once, when it closes.
 
     Attributes:
-        label: An identifier that, unlike the ticket, is safe to display.
-        owner: The realm and user, with a unique placeholder for an anonymous client.
+        label: An identifier that is safe to display, unlike the secret ticket with which the client resumes the
+            carrier.
+        owner: The realm and the user name. For an anonymous client, a unique placeholder replaces the user name.
     """
 
     def __init__(

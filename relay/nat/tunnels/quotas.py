@@ -12,10 +12,10 @@ from relay.util.token_bucket import TokenBucket
 
 DAY_S: Final = 86_400
 BURST_S: Final = 0.25
-"""The burst allowance, in seconds of the rate limit."""
+"""The size of the burst that a rate limit allows, as a number of seconds of traffic at the limit."""
 
 Key = tuple[str, str, str]
-"""The realm, the user and, for a per-token quota, the token ID."""
+"""Identifies an account: the realm, the user and the token ID. The token ID is '' unless the quota is per token."""
 
 
 def buckets(bytes_per_s: int, now: float) -> tuple[TokenBucket, TokenBucket] | None:
@@ -91,7 +91,11 @@ class Accounts:
             yield from (port for port in port_range(each) if not any(port in taken for taken in reserved))
 
     def has_host(self, quota: Quota, host: str) -> bool | None:
-        """Return whether ``quota`` allows ``host``. Return None if none of the configured quotas lists that host."""
+        """Return whether ``quota`` allows tunnels to use ``host``.
+
+        Return True if the host is available to this quota, False if another quota reserves it, and None if no quota
+        lists it.
+        """
         if isinstance(quota, OwnQuota) and _names(quota, host):
             return True
         if any(_names(other, host) for other in self.config.quotas):

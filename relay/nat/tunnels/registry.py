@@ -1,8 +1,8 @@
 """Tracks open tunnels, and enforces permissions, quotas and name ownership.
 
 A name or HTTP host belongs to one user for as long as one of that user's tunnels uses it. If another client of the same
-user requests the name, that client takes it over. If ``balance`` is set, the two clients share it instead. In both
-cases, open streams are not affected.
+user requests the name, that client takes it over. If the tunnels request load balancing (``balance``), the two clients
+share the name instead. In both cases, open streams are not affected.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerWheel
 
 NAME_BYTES: Final = 5
-"""The random bytes in a generated name, enough to prevent guessing."""
+"""The number of random bytes in a generated tunnel name, which is enough to make the name unguessable."""
 
 MakeIngress = Callable[[TunnelEndpoint, Iterable[int]], Ingress]
 """Creates an endpoint's ingress. Raises ``RelayError``.
@@ -43,7 +43,8 @@ An ingress that needs a port listens on the first of the given ports that is fre
 class TunnelRegistry:
     """Manages a node's tunnels and their multiplexed connections (carriers).
 
-    It is registered as a plugin so that it sees sessions end. ``stopping()`` returns whether the node is draining.
+    It is registered as a plugin so that it is notified when a session ends. ``stopping()`` returns whether the node is
+    draining.
     """
 
     name = "tunnels"
@@ -94,7 +95,7 @@ class TunnelRegistry:
         return msgspec.structs.replace(carrier.lease, tunnels=tuple(carrier.tunnels))
 
     def greeted(self, ticket: bytes) -> ServerMuxSession | None:
-        """Return the carrier for a connection's ticket, or None if it is unknown or has no session."""
+        """Return the carrier that ``ticket`` identifies, or None if there is no such carrier or no session owns it."""
         carrier = self.carriers.get(ticket.decode("latin-1"))
         return carrier if carrier is not None and carrier.session is not None else None
 
@@ -108,7 +109,7 @@ class TunnelRegistry:
     def open(self, session: Session, number: int, wanted: TunnelRequest) -> TunnelGrant:
         """Open tunnel ``number`` on the session's carrier. Raises ``RelayError``.
 
-        If the tunnel is already open, the request is granted again.
+        Repeating the request for a tunnel that is already open is not an error.
         """
         carrier = self.carrier_of(session)
         tunnel = carrier.tunnels.get(number)
@@ -127,9 +128,10 @@ class TunnelRegistry:
         return TunnelGrant(tunnel.wanted.name, door.url, door.port, door.secret_for(tunnel))
 
     def subdomain(self, session: Session, host: str) -> str:
-        """Return the subdomain name in ``host``, which is checked against the ``expose`` permission.
+        """Return the part of ``host`` that precedes the tunnel domain.
 
-        Return "" if the host is outside the tunnel domain or is listed in a quota. Only a quota can allow such a host.
+        The client needs the ``expose`` permission for that name. Return "" if the host is outside the tunnel domain or
+        is listed in a quota. For those hosts, the quotas decide who may use them.
         """
         quota = self.accounts.of(session.identity, self._wheel.clock.seconds()).quota
         subdomain = host.removesuffix(f".{self.accounts.config.domain}")

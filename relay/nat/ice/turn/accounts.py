@@ -6,7 +6,8 @@
     password   base64(HMAC-SHA1(secret, username))                as in coturn's ``use-auth-secret``
     nonce      EXPIRY as 8 hex digits · 16 hex digits of an HMAC of it and the client's address
 
-Credentials and nonces are stateless. A valid nonce shows that the client can receive at its address.
+The server stores neither credentials nor nonces, because it can verify them with the secret. A valid nonce proves that
+the client received a datagram at its address, and therefore that the address is not spoofed.
 """
 
 from __future__ import annotations
@@ -24,11 +25,15 @@ from relay.nat.ice.stun import Place
 REALM: Final = "relay"
 """The STUN realm.
 
-It is short so that an authentication challenge, which contains it, stays within three times the size of the request.
+Every authentication challenge contains the realm. To prevent amplification attacks, a challenge may be at most three
+times the size of the request, so the name must be short.
 """
 NONCE_S: Final = 3600
 DRAW_BYTES: Final = 16_384
-"""Bytes are drawn from the quotas in batches of this size, so that a packet usually costs one subtraction."""
+"""The number of bytes that an account withdraws from its token buckets at a time.
+
+Because bytes are withdrawn in advance, charging for a packet usually takes only one subtraction.
+"""
 
 
 def credentials(secret: bytes, realm: str, user: str, until: float) -> tuple[str, str]:
@@ -107,7 +112,10 @@ class Account(Quota):
         self._accounts = accounts
 
     def pay(self, size: int) -> bool:
-        """Charge a packet to the quotas. Return False, charging nothing, if they do not cover it."""
+        """Charge a packet to the user's and the realm's quotas.
+
+        If either quota is too low, return False and charge nothing.
+        """
         self.left -= size
         if self.left >= 0:
             return True
@@ -136,7 +144,10 @@ class Accounts:
         self._realms: dict[str, Quota] = {}
 
     def take(self, username: str) -> Account | None:
-        """Reserve an allocation and return its account, or None if the user or realm is at its limit."""
+        """Count a new allocation against the quotas, and return the user's account.
+
+        Return None if the user or the realm already has the maximum number of allocations.
+        """
         # coturn also allows a bare expiry. It identifies no user, so only the same credential shares its account.
         name = username.partition(":")[2] or f":{username}"
         realm_name = name.partition("/")[0] if "/" in name else "default"

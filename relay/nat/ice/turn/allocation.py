@@ -1,5 +1,9 @@
 """A TURN allocation and its packet forwarding (RFC 8656 sections 9 to 12).
 
+An allocation is a UDP port on the server, the relayed port, that sends and receives datagrams on behalf of one client.
+A permission allows traffic to and from one peer's IP address. A channel is a short number that stands for a peer's
+address and port.
+
 ::
 
     client ── ChannelData: number u16 · length u16 · data ──▶ channel ───▶ relayed port ──▶ peer
@@ -22,7 +26,7 @@ from relay.nat.ice.turn.peer_policy import Verdict
 
 CHANNEL: Final = struct.Struct(">HH")
 HEAD_BYTES: Final = CHANNEL.size
-"""Charged to the quotas with each packet, so that empty packets are not free."""
+"""The overhead in bytes that is charged to the quotas for each packet, so that empty packets also count."""
 DATA_BYTES_MAX: Final = 65_000
 """The largest payload that still fits in a datagram as a Data indication."""
 
@@ -31,7 +35,10 @@ _unpack = CHANNEL.unpack_from
 
 
 class ClientTransport(Protocol):
-    """A UDP port or connection to TURN clients. ``padded`` is True for streams, which align frames to 4 bytes."""
+    """The UDP port or stream connection over which the server communicates with TURN clients.
+
+    ``padded`` is True for a stream connection, on which each frame is padded to a multiple of 4 bytes.
+    """
 
     allocations: dict[Any, Allocation]
     padded: bool
@@ -51,7 +58,7 @@ class RelayedPort(Protocol):
 
 
 class RelayState:
-    """State shared by a server's allocations: the index by relayed address, and traffic counters."""
+    """The state that all of a server's allocations share: an index by relayed address, and traffic counters."""
 
     __slots__ = ("by_relayed", "bytes", "dropped", "packets")
 
@@ -81,10 +88,11 @@ class Allocation:
     """One client's relayed address, with its permissions and channels.
 
     Attributes:
-        until: When it expires unless it is refreshed.
-        ends: When it expires regardless of refreshes.
-        due: The earliest time at which it or any of its permissions or channels can expire.
-        made: The transaction ID and response of the Allocate request, for retransmissions.
+        until: When the allocation expires unless it is refreshed.
+        ends: When the allocation expires regardless of refreshes.
+        due: The earliest time at which the allocation or any of its permissions or channels can expire.
+        made: The transaction ID of the Allocate request and the response to it. If the client retransmits the request,
+            it gets the same response.
     """
 
     __slots__ = (
@@ -137,7 +145,10 @@ class Allocation:
             self.to_peer(run, last.peer, last.leaves)
 
     def to_peer(self, run: list[bytes], peer: Place, leaves: bool) -> None:
-        """Relay datagrams to a permitted peer, subject to the quotas."""
+        """Relay datagrams to a permitted peer, subject to the quotas.
+
+        ``leaves`` is False if the peer is another allocation on this node, which receives them directly.
+        """
         account, traffic = self.account, self.traffic
         size = sum(map(len, run))
         # Fast path: the account covers the whole batch.

@@ -1,12 +1,15 @@
-"""Decides which peer addresses the TURN server may relay to. The first matching rule applies.
+"""Decides which peer addresses the TURN server may relay to.
 
-    Peer address                                       Allowed destinations
-    in ``deny``, or of scope ``never``                 none
-    of this host, and listed in ``allow`` as a /32     all ports except the node's listening ports
-    the address of the relayed ports                   other allocations on this node
-    any other address of this host                     none
-    public, or in ``allow``                            all ports
-    loopback, link-local or private                    none
+``allow`` and ``deny`` are lists of networks in the TURN settings, and ``address_policy`` defines the scope ``never``.
+The first row that matches the peer's address applies:
+
+Peer address                                       Allowed destinations
+in ``deny``, or of scope ``never``                 none
+of this host, and listed in ``allow`` as a /32     all ports except the node's listening ports
+the address of the relayed ports                   other allocations on this node
+any other address of this host                     none
+public, or in ``allow``                            all ports
+loopback, link-local or private                    none
 """
 
 from __future__ import annotations
@@ -24,7 +27,8 @@ Verdict = Literal["refused", "allocations", "own", "all"]
 class PeerPolicy:
     """Applies the ``allow`` and ``deny`` settings, and protects the node's own services from TURN clients.
 
-    ``is_own(host)`` returns whether an address belongs to this host, and ``own_ports()`` the node's listening ports.
+    ``is_own(host)`` returns whether an address belongs to this host, and ``own_ports()`` returns the node's listening
+    ports.
     """
 
     def __init__(self, config: Turn, is_own: Callable[[str], bool], own_ports: Callable[[], Collection[int]]) -> None:

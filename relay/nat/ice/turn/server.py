@@ -5,8 +5,9 @@
     CreatePermission   Allow traffic to and from peer addresses for 300 s.
     ChannelBind        Bind a channel number to a peer's address and port for 600 s.
 
-An unauthenticated request creates no state, and gets a nonce in a response of at most three times its size. Expired
-credentials cannot create an allocation, but can maintain an existing one.
+The server stores nothing for an unauthenticated request. It replies with a nonce, in a response that is at most three
+times the size of the request. A client whose credentials have expired cannot create an allocation, but can continue to
+use and refresh an allocation that it already has.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ PERMISSION_S: Final = 300
 CHANNEL_S: Final = 600
 RESERVED_S: Final = 30
 CHANNELS: Final = range(0x4000, 0x8000)
-"""RFC 8656 stops at 0x4FFF, but RFC 5766 clients use the whole range."""
+"""The valid channel numbers. RFC 8656 stops at 0x4FFF, but RFC 5766 clients use the whole range."""
 UDP: Final = 17
 FAMILIES: Final = {1: False, 2: True}
 """Maps each REQUESTED-ADDRESS-FAMILY value to whether it means IPv6."""
@@ -52,7 +53,7 @@ class RelayAllocator(Protocol):
     """Provides the TURN server with sockets, address information and randomness."""
 
     def open(self, host: str, ports: range, count: int) -> list[tuple[RelayedPort, int]]:
-        """Open ``count`` consecutive ports, the first of them in ``ports``. Return [] if that is impossible."""
+        """Open ``count`` consecutive ports, starting at one of the numbers in ``ports``. Return [] on failure."""
 
     def serve(self, relay: RelayedPort, allocation: Allocation) -> None:
         """Deliver the datagrams that arrive on ``relay`` to ``allocation``."""
@@ -114,7 +115,10 @@ class TurnServer:
         self._peers = PeerPolicy(config, self._allocator.is_own, self._allocator.own_ports)
 
     def credentials(self, realm: str, user: str, left_s: float = math.inf) -> tuple[str, str]:
-        """Return a username and password that are valid for ``credentials_s`` seconds, but at most for ``left_s``."""
+        """Return a username and password for ``user``.
+
+        They expire after the configured ``credentials_s`` or after ``left_s`` seconds, whichever is shorter.
+        """
         return accounts.credentials(self._secret, realm, user, self._wall() + min(self._config.credentials_s, left_s))
 
     def receive(self, wire: ClientTransport, datagram: bytes, client: Any) -> None:
@@ -235,7 +239,9 @@ class TurnServer:
         return response
 
     def _ports(self, requested: Attributes) -> list[tuple[RelayedPort, Place, accounts.Account]]:
-        """Open a relayed port, and also the next port if the client wants it reserved. Both count against the quotas.
+        """Open a relayed port, and also the next port if the client asked to reserve it.
+
+        Each port counts against the quotas.
         """
         config = self._config
         six = FAMILIES.get(requested.get(stun.REQUESTED_ADDRESS_FAMILY, 1))
@@ -268,7 +274,7 @@ class TurnServer:
         return {stun.LIFETIME: max(0, round(allocation.until - now))}
 
     def _permit(self, allocation: Allocation, requested: Attributes) -> Attributes:
-        """Install permissions for all the listed peers, or for none if any is rejected."""
+        """Install permissions for all the listed peers. If any peer is not allowed, install none."""
         verdicts: dict[str, Verdict] = {}
         hosts = {host for host, _ in requested.get(stun.XOR_PEER_ADDRESS, ())}
         if not hosts:

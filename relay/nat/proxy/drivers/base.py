@@ -2,8 +2,13 @@
 
     table, backend states ──▶ DriverConfig ──▶ apply, one at a time ──fails──▶ ``error``; retry after ``AGAIN_S``
 
-The external proxy passes routes that it cannot handle to the built-in proxy: tunnels, procedures, backends given by
-host name, ``allow``, ``deny``, ``https_only`` and ACME challenges. The node runs the health checks for all drivers.
+The external proxy cannot handle every route itself. It passes a request on to relay's built-in proxy in these cases:
+
+- A backend is a tunnel or a procedure, or is given by host name.
+- The route uses the ``allow``, ``deny`` or ``https_only`` setting.
+- The request is for an ACME challenge.
+
+The node always runs the health checks itself, whichever driver is used.
 """
 
 from __future__ import annotations
@@ -32,7 +37,7 @@ log = Logger(namespace="relay.proxy")
 
 AGAIN_S: Final = 3.0
 PROGRAM_S: Final = 30.0
-"""The timeout for the program to start, check a file, answer a command or exit."""
+"""How long the external proxy may take to start, check its configuration, answer a command or exit."""
 LOOK_S: Final = 0.05
 STRIP_SEGMENTS_MAX: Final = 8
 NODE: Final = ""
@@ -56,8 +61,8 @@ class Rule(NamedTuple):
     def pattern(self) -> str:
         """Return a regular expression for the path prefix.
 
-        A rule that forwards to the built-in proxy also matches paths with ``;`` parameters, which the external proxy
-        cannot route.
+        The external proxy cannot reliably route a path that contains ``;`` parameters. If this rule forwards to the
+        built-in proxy, its pattern therefore matches those paths too.
         """
         plain = f"{pattern_of(self.prefix)}(/|$)"
         return f"({plain}|/[^;]*;)" if self.pool == NODE and self.prefix else plain
@@ -81,10 +86,10 @@ class DriverConfig(NamedTuple):
     """The configuration to apply to an external proxy.
 
     Attributes:
-        rules: The routes, of which the first match wins.
+        rules: The routes, in order. The first one that matches a request is used.
         pools: The pool settings, without their backends.
         servers: The backends of each pool.
-        node: The address of the built-in proxy, which receives unmatched requests, or '' if there is none.
+        node: The address of the built-in proxy, or '' if it has no listener. It receives requests that match no rule.
     """
 
     rules: tuple[Rule, ...]
@@ -101,7 +106,8 @@ def pattern_of(text: str) -> str:
 class ExternalProxyDriver:
     """Runs an external proxy and reconfigures it whenever the table changes. Subclasses implement ``apply``.
 
-    ``node()`` returns the built-in proxy's address. ``error`` explains why the program is out of sync, or is ''.
+    ``node()`` returns the built-in proxy's address. ``error`` is the reason why the external proxy does not have the
+    current table, or '' if it is up to date.
     """
 
     name = ""
@@ -149,7 +155,7 @@ class ExternalProxyDriver:
         return self._waiting[-1]
 
     async def stop(self) -> None:
-        """Terminate the program."""
+        """Terminate the external proxy."""
         self._stopped = True
         await self.settled()
         program, self._program = self._program, None
@@ -164,7 +170,10 @@ class ExternalProxyDriver:
     # --- for the drivers --------------------------------------------------------------------------------------------
 
     async def _run(self, *arguments: str) -> None:
-        """Run the program to completion. Raises ``DriverFailed``."""
+        """Run the external proxy's executable with the given arguments, and wait for it to exit.
+
+        Raises ``DriverFailed`` if it fails.
+        """
         ended = await child_process.run(self._reactor, [self._file, *arguments], PROGRAM_S)
         if not ended.good:
             raise DriverFailed(ended.said)

@@ -6,8 +6,8 @@ individually::
     add new servers ──▶ replace the map ──▶ disable old servers ──their connections end──▶ delete them
 
 HAProxy cannot add a ``backend`` section at run time. The configuration file therefore defines spare sections for each
-combination of policy and limits, and a new pool uses one of them. HAProxy is reloaded with a new file only when no
-spare is left.
+combination of policy and limits, and a new pool uses one of them. A change to the routing table requires a reload with
+a new file only when no suitable spare section is left.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from relay.util.atomic_write import atomic_write
 
 MAP: Final = "haproxy.map"
 PAYLOAD_BYTES_MAX: Final = 8192
-"""A command has to fit into HAProxy's buffer of 16 KiB."""
+"""The maximum number of bytes of map entries in one command, which must fit in HAProxy's 16 KiB buffer."""
 BALANCE: Final = {"least_connections": "leastconn", "two_choices": "random(2)"}
 
 HEAD: Final = """\
@@ -309,7 +309,10 @@ class RuntimeCommand(protocol.Protocol):
 
 
 def _settings(plan: DriverConfig, name: str) -> dict[str, ServerConfig]:
-    """Return a pool's server settings, with weights scaled up so that slow start has fine steps."""
+    """Return the settings of each server in a pool.
+
+    HAProxy's weights are integers. They are scaled up so that slow start can increase them in small steps.
+    """
     pool, servers = plan.pools[name], plan.servers[name]
     most = 1 if pool.policy == "round_robin" else max((each.weight for each in servers), default=1)
     return {

@@ -29,7 +29,7 @@ from relay.util.atomic_write import atomic_write
 
 RELOAD_S_MIN: Final = 1.0
 NODE_S: Final = 86_400
-"""The read timeout for the built-in proxy, which enforces its own timeouts."""
+"""How long nginx waits for data from relay's built-in proxy. It is long, since that proxy has its own timeouts."""
 
 MAIN: Final = """\
 # Written by relay.
@@ -85,7 +85,7 @@ EACH_SERVER: Final = f"""\
 
 
 class Nginx(ExternalProxyDriver):
-    """Runs its own nginx, or maintains an include file for an existing one."""
+    """Runs a dedicated nginx process, or maintains an include file for an nginx that is already running."""
 
     name = "nginx"
     policies = ("round_robin", "weighted", "least_connections", "two_choices", "hash")
