@@ -5,7 +5,10 @@
     node lost ─▶ forget the leader ─random delay─▶ campaign (pre-vote) ─▶ a few retries while there is no leader
 
 The random delay avoids split votes. The retries cover followers that refuse because they have not noticed the failure
-yet. This happens at most once per election timeout for each node, however often its link breaks.
+yet. A retry never interrupts an election that is only waiting for votes to be written to disk, because on a busy node
+each attempt would then cancel the previous one.
+
+This happens at most once per election timeout for each node, however often its link breaks.
 """
 
 from __future__ import annotations
@@ -15,7 +18,8 @@ from collections.abc import Iterable
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from relay.cluster.multiraft.replica import Replica, ReplicaHost
-from relay.cluster.raft.types import LEADER, NONE
+from relay.cluster.raft.state import RaftState
+from relay.cluster.raft.types import CANDIDATE, FOLLOWER, LEADER, NONE
 
 
 class FastFailover:
@@ -43,7 +47,7 @@ class FastFailover:
             replica.wake()
             replica.raw.forget_leader()
             self._host.mark(replica)
-        self._later(led, 1)
+        self._later({each: each.raw.raft.term for each in led}, 1, ticks + options.election_ticks)
 
     def stop(self) -> None:
         """Cancel all scheduled campaigns."""
@@ -52,21 +56,23 @@ class FastFailover:
                 call.cancel()
         self._calls.clear()
 
-    def _later(self, replicas: list[Replica], attempt: int) -> None:
+    def _later(self, replicas: dict[Replica, int], attempt: int, last_tick: int) -> None:
+        """Schedule a campaign. ``replicas`` maps each replica to the term of its lost leader."""
         options = self._host.options
         low, high = options.campaign_ms_min, options.campaign_ms_max
         if attempt > 1:
             # Allow time for the votes of the previous attempt to be persisted and returned.
             low, high = high, 2 * high
         delay_ms = low + self._host.random_below(high - low)
-        call = self._clock.callLater(delay_ms / 1000, self._campaign, replicas, attempt)
+        call = self._clock.callLater(delay_ms / 1000, self._campaign, replicas, attempt, last_tick)
         self._calls = {each for each in self._calls if each.active()}
         self._calls.add(call)
 
-    def _campaign(self, replicas: list[Replica], attempt: int) -> None:
-        looking = [each for each in replicas if each.raw.raft.lead == NONE]
+    def _campaign(self, replicas: dict[Replica, int], attempt: int, last_tick: int) -> None:
+        leaderless = {each: term for each, term in replicas.items() if each.raw.raft.lead == NONE}
+        due = [each for each, term in leaderless.items() if not _awaits_votes(each.raw.raft, term)]
         try:
-            for replica in looking:
+            for replica in due:
                 replica.wake()
                 replica.raw.campaign()
                 self.started += 1
@@ -74,5 +80,14 @@ class FastFailover:
         except Exception as error:  # noqa: BLE001 - an inconsistent Raft core must stop the node
             self._host.fail(error)
             return
-        if looking and attempt < self._host.options.campaigns:
-            self._later(looking, attempt + 1)
+        if due:
+            attempt += 1
+        if leaderless and attempt <= self._host.options.campaigns and (due or self._host.ticks < last_tick):
+            self._later(leaderless, attempt, last_tick)
+
+
+def _awaits_votes(raft: RaftState, lost_term: int) -> bool:
+    """Return whether this node is a candidate that no voter has rejected, or has voted for another one."""
+    if raft.role == CANDIDATE:
+        return all(raft.votes.values())
+    return raft.role == FOLLOWER and raft.term > lost_term and raft.vote not in (NONE, raft.id)

@@ -378,6 +378,22 @@ class LeaderTests(SynchronousTestCase):
         led = [sum(each.group(number).leading for number in range(1, 13)) for each in cluster.running()]
         self.assertEqual(led, [4, 4, 4])
 
+    def test_retry_does_not_interrupt_a_slow_election(self):
+        """The first candidate wins even if its votes take longer than the interval between attempts."""
+        cluster = GroupCluster(election_ticks=100)
+        leader = cluster.elect()
+        cluster.run(0.1)
+        candidate, voter = others(cluster, leader)
+        raft = candidate.groups.turn.replicas[1].raw.raft
+        term = raft.term
+        cluster.delay_s = lambda lane, frame: 0.065
+        for each in (candidate, voter):
+            cluster.cut(leader.node, each.node)
+        voter.groups.turn.replicas[1].raw.forget_leader()
+        candidate.groups.unreachable(leader.node)
+        cluster.run(0.4)
+        self.assertEqual((raft.lead, raft.term), (candidate.node, term + 1))
+
     def test_campaigns_are_limited(self):
         """A link that breaks again and again makes a follower campaign once in an election time-out."""
         cluster = GroupCluster()
