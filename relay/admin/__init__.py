@@ -16,9 +16,9 @@ site             a listener's HTTP routes: health checks, metrics and static fil
 console, static  the operator console (plain, type-checked JavaScript modules that use the HTTP API) and the demo app
 ===============  ======================================================================================================
 
-To add an operation, declare it in ``schema`` and register a handler with the dispatcher. The front ends, the command
-line's help and the OpenAPI document pick it up automatically. Then run ``bin/docs --generate``, and regenerate the
-gRPC definition with ``python -m relay.test.tools.make_proto``.
+To add an operation, declare it in ``schema`` and register a handler with the dispatcher. The operation then appears
+automatically in the front ends, the command line's help and the OpenAPI document. Finally, run ``bin/docs --generate``,
+and regenerate the gRPC definition with ``python -m relay.test.tools.make_proto``.
 """
 
 from typing import TYPE_CHECKING, Any

@@ -2,17 +2,17 @@
 
 A request is identified by one of the following:
 
-- An API key (``Authorization: Bearer KEY``) whose SHA-256 hash is in ``api.keys``. Keys are 32 random bytes, so they
-  need no slow password hash, which would add to the cost of every request.
+- An API key (``Authorization: Bearer KEY``) whose SHA-256 hash is in ``api.keys``. A key consists of 32 random bytes
+  and cannot be guessed, so a fast hash is safe. A slow password hash would add to the cost of every request.
 - A temporary key issued by this node, which a browser stores instead of the real key. It has its own expiry time, and
-  also stops working as soon as the original key or token does.
-- A JSON Web Token, verified by the same authenticators as for clients. The ``role_claim`` setting of ``auth.jwt`` names
-  the claim that holds the role.
+  it also becomes invalid as soon as the original key or token is no longer valid.
+- A JSON Web Token, which is verified in the same way as a client's token. The ``role_claim`` setting of ``auth.jwt``
+  names the claim that holds the role.
 - A client certificate whose common name is in ``api.certificates``.
-- No credentials, if the request comes from this host and ``api.this_machine`` grants it a role.
+- Its address. A request from this host needs no credentials if ``api.this_machine`` grants it a role.
 
-An invalid key is answered with 401 after a one-second delay, and the number of delayed responses is limited. This makes
-guessing slow at no cost to the node.
+To slow down attempts to guess a key, the 401 response to an invalid key is delayed by one second. The number of
+responses that can be delayed at one time is limited, so the delay costs the node almost nothing.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ PREFIX: Final = "relay_"
 KEY_BYTES: Final = 32
 WRONG_KEY_S: Final = 1.0
 WRONG_KEYS_MAX: Final = 100
-"""The maximum number of delayed 401 responses. Further invalid keys get an immediate 429."""
+"""The maximum number of 401 responses delayed at one time. Further invalid keys get an immediate 429."""
 THIS_MACHINE: Final = b"this machine"
 """The ``Caller.source`` of local requests without credentials."""
 TOKEN_DOTS: Final = 2
@@ -64,7 +64,7 @@ TICKET: Final = "ticket"
 """The query parameter that carries a single-use key."""
 _TICKET: Final = re.compile(rf"(?:^|&){TICKET}=({PREFIX}[\w-]+)(?:&|$)")
 SOURCE: Final = "api"
-"""The kind of ``Identity.source`` for sessions that were opened with an API key or certificate."""
+"""The prefix of ``Identity.source`` for sessions that were opened with an API key or certificate."""
 KEY_ENDED: Final = "the API key was changed or removed (api.keys)"
 STREAM_CHECK_S: Final = 1.0
 """How often the credentials of an idle stream are checked."""
@@ -131,7 +131,7 @@ class ApiKeyAuthenticator:
         self.configure(config)
 
     def configure(self, config: Api) -> None:
-        """Apply a new configuration. Temporary keys take on the new permissions of the key they came from."""
+        """Apply a new configuration. A temporary key gets the new permissions of the key for which it was issued."""
         self._config = config
         keys = [caller_for(f"key {each.name}", each, each.hash.encode()) for each in config.keys]
         certificates = [
@@ -153,8 +153,8 @@ class ApiKeyAuthenticator:
         """Issue a temporary key for ``caller`` that is valid on this node only.
 
         Args:
-            lifetime_s: The key's lifetime. Defaults to ``api.login_s``, and ends no later than the caller's credential.
-            once: Make the key valid for a single request, which may be a login.
+            lifetime_s: The key's lifetime, by default ``api.login_s``. The key never outlives the caller's credentials.
+            once: Make the key a ticket, which is valid for a single request. That request may be a login.
         """
         key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
         name = hash_of(key).encode()
@@ -172,8 +172,8 @@ class ApiKeyAuthenticator:
     def _evict_oldest(self, caller: Caller, once: bool) -> None:
         """Evict the oldest temporary key if there are too many.
 
-        The caller's own keys are evicted first. Tickets (single-use keys) and login keys have separate limits. Anyone
-        with a client token can obtain tickets, and must not be able to log an operator out that way.
+        The caller's own keys are evicted first. Tickets (single-use keys) and login keys are counted separately.
+        Otherwise, anyone with a client token could log an operator out by requesting many tickets.
         """
         if len(self._issued) < self._config.logins_max:
             return
@@ -186,7 +186,8 @@ class ApiKeyAuthenticator:
     def login(self, caller: Caller, request: Request) -> str:
         """Return an expiring key for ``caller`` to store.
 
-        A temporary key or a token is returned unchanged, so that logging in again cannot extend its lifetime.
+        If the caller authenticated with a temporary key or a token, return that same credential, so that logging in
+        again cannot extend its lifetime.
         """
         _, sent = _split_authorization(request.get(b"authorization") or b"")
         expires = _hash_of_bytes(sent) in self._issued or sent.count(b".") == TOKEN_DOTS
@@ -220,7 +221,7 @@ class ApiKeyAuthenticator:
     async def while_valid(self, caller: Caller, replies: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
         """Yield from ``replies`` for as long as the caller's credentials are valid.
 
-        When they stop being valid, raise a ``RelayError`` that says why.
+        When the credentials become invalid, raise a ``RelayError`` that says why.
         """
         async with aclosing(replies):
             while True:
@@ -283,8 +284,9 @@ class ApiKeyAuthenticator:
         """Authenticate a request that subscribes to channels through ``/events``.
 
         Returns:
-            The identity of an API caller that has the ``read`` permission. For an ordinary client, its token, which
-            the core still has to verify. For an anonymous client, "".
+            One of three values, depending on who sent the request. For an API caller with the ``read`` permission, the
+                result is an ``Identity``. For an ordinary client, it is the client's token, which has not been verified
+                yet. For an anonymous client, it is "".
 
         Raises:
             HttpError: If the key is invalid or lacks the permission.
@@ -332,10 +334,10 @@ class ApiKeyAuthenticator:
         return self._temporary_caller(name, address, client) or self._refuse(address)
 
     def backend_caller(self, request: Request) -> Caller | Awaitable[Caller]:
-        """Identify the caller of a Centrifugo-style request.
+        """Identify the caller of a request, also accepting the ways in which Centrifugo's API clients send a key.
 
-        The key may be in ``X-API-Key``, ``Authorization: apikey`` or the ``api_key`` query parameter. If there is none,
-        this falls back to ``caller``.
+        The key may be in ``X-API-Key``, ``Authorization: apikey`` or the ``api_key`` query parameter. If none of these
+        is present, the ``caller`` method identifies the caller.
         """
         scheme, key = _split_authorization(request.get(b"authorization") or b"")
         if scheme != b"apikey":
@@ -396,7 +398,10 @@ class ApiKeyAuthenticator:
         return self._remember(request, self._known[THIS_MACHINE])
 
     def _remember(self, request: Request, known: Caller) -> Caller:
-        """Cache the caller for later requests with the same headers on this connection, until the keys change."""
+        """Cache the caller on the connection, for later requests that have the same headers.
+
+        The cached value is discarded when the configured keys change.
+        """
         found = attrs.evolve(known, address=request.caller.address)
         request.known.who = self._known, found
         return found
@@ -437,7 +442,10 @@ def _as_subscriber(caller: Caller) -> Identity | str:
 
 
 def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
-    """Build the identity for a session that an API caller opens. The session ends with the caller's key or login."""
+    """Build the identity for a session that an API caller opens.
+
+    The session ends when the caller's key is changed or removed, or when its login expires.
+    """
     return Identity(
         user, caller.realm or "default", permissions_for(permit, user), METHOD, expires_at=caller.expires_at,
         source=source_of(caller) if caller.source else "",
@@ -455,7 +463,8 @@ def source_of(caller: Caller) -> str:
 def _permissions_of(identity: Identity) -> frozenset[Permission]:
     """Return the API permissions of a token's role, or an empty set if the role is not an API role.
 
-    The role comes from a token claim and may be of any type, so it is compared instead of used as a dict key.
+    The role comes from a token claim and may be of any type, including an unhashable one. It is therefore compared with
+    each known role instead of being looked up in a dict.
     """
     return next((found for role, found in PERMISSIONS.items() if role == identity.role), frozenset())
 

@@ -2,9 +2,9 @@
 
     HTTP, gRPC, $admin.NAME, code in the node ──▶ AdminDispatcher ──▶ handler
 
-A front end parses the request, authenticates the caller and encodes the reply or the ``RelayError``. The dispatcher
-does the work they have in common: it checks the caller's permission and logs every operation that changes state.
-``relay.admin.schema.catalog`` lists the operations.
+Each front end (HTTP, gRPC or the ``$admin`` procedures) parses the request, authenticates the caller and encodes the
+reply or the ``RelayError``. The dispatcher does the work that all front ends need: it checks the caller's permission
+and logs every operation that changes state. ``relay.admin.schema.catalog`` lists the operations.
 """
 
 from __future__ import annotations
@@ -45,15 +45,15 @@ class Caller:
     Attributes:
         who: The caller's name, for the log.
         address: The caller's network address, for the log.
-        realm: The realm the caller acts in, or "" for all realms.
-        permissions: The classes of operations the caller may run.
-        may: The channels, procedures and queues the caller may use.
+        realm: The realm in which the caller acts, or "" for all realms.
+        permissions: The kinds of operation that the caller may run: read, publish, operate or admin.
+        may: The channels, procedures and queues that the caller may use.
         source: Identifies the configuration entry that authenticated an HTTP caller.
-        token: The client token the caller authenticated with, if any.
+        token: The client token with which the caller authenticated, if any.
         expires_at: The Unix time at which the caller's token or login expires, or None for never.
         trace: The request's trace context, as message fields.
         relayed: Whether another node forwarded the request as part of a fan-out.
-        only: For a forwarded list request, the names of the rows to return.
+        only: The names of the rows to return, if another node needs only certain rows of a list.
     """
 
     who: str
@@ -70,7 +70,10 @@ class Caller:
 
     @property
     def node_wide(self) -> bool:
-        """True if the caller may see node-wide data, which requires its realm to be "" (all realms) or ``default``."""
+        """Whether the caller may see data about the whole node, as opposed to one realm.
+
+        This requires the caller's realm to be "" (all realms) or ``default``.
+        """
         return self.realm in ("", "default")
 
     def require_node_wide(self) -> None:

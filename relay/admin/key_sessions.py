@@ -1,8 +1,8 @@
 """Lets a client, such as the ``relay`` command, open a session with an API key in place of a token.
 
-A session is a new way into the node, and can do things that the HTTP API cannot, such as consuming a queue. A key
-therefore opens one only on the listeners in its ``session_listeners``. The session has no user, and it ends when the
-key is changed or removed.
+A session can do things that the HTTP API cannot, such as consuming a queue, so it gives the key's holder additional
+access. For that reason, a key can open a session only on the listeners that are named in its ``session_listeners``
+setting. The session has no user, and it ends when the key is changed or removed.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from relay.errors import Unauthenticated
 from relay.wire.handshake import Hello
 
 SOURCE: Final = "api-session"
-"""The kind of ``Identity.source`` for these sessions."""
+"""The prefix of ``Identity.source`` for sessions that were opened with an API key."""
 ACTIONS: Final[dict[Permission, tuple[Action, ...]]] = {
     "read": ("subscribe", "presence"),
     "publish": ("publish", "push", "call", "broadcast"),
     "operate": ("consume", "manage"),
     "admin": ("register",),
 }
-"""The actions that each API permission allows on the key's ``names``."""
+"""Maps each API permission to the session actions that it allows, for the names in the key's ``names`` setting."""
 ADMIN_PROCEDURES: Final = ("$admin.**",)
-"""The dispatcher checks each of these operations against the key's role."""
+"""The admin procedures. The dispatcher checks the key's role for each call to one of them."""
 CLUSTER_PROCEDURES: Final = ("$raft.**", "$backup.**", "$config.**")
 """These procedures do not check roles, so only node-wide ``admin`` keys may call them."""
 _KEY: Final = re.compile(rf"{PREFIX}[\w-]{{43}}")
@@ -45,7 +45,10 @@ def looks_like_key(token: str) -> bool:
 
 
 def rejection(listener: str) -> Unauthenticated:
-    """Return the error for a key that opens no session. It does not reveal whether the key is valid elsewhere."""
+    """Return the error for a key that cannot open a session on ``listener``.
+
+    The error does not reveal whether the key is valid for other purposes.
+    """
     return Unauthenticated(f"unknown API key, or its session_listeners lack the listener {listener} (api.keys)")
 
 
@@ -56,7 +59,7 @@ class ApiKeySessions:
         self.configure(config)
 
     def configure(self, config: Api) -> None:
-        """Apply a new configuration. The caller must then review the open sessions."""
+        """Apply a new configuration. Afterwards, call ``review`` for each open session."""
         self._identities: dict[tuple[str, str], Identity] = {}
         self._callers: dict[str, Caller] = {}
         for key in config.keys:
@@ -68,7 +71,9 @@ class ApiKeySessions:
                 self._callers[source] = caller
 
     def identify(self, hello: Hello, listener: str) -> Identity | None:
-        """Return the identity for a hello whose token is an API key that opens sessions on ``listener``, or None.
+        """Authenticate a client whose handshake request (``hello``) contains an API key as its token.
+
+        Return None if the token is not an API key that may open sessions on ``listener``.
 
         Raises:
             Unauthenticated: If the key is not valid for the realm that the hello names.
@@ -82,13 +87,13 @@ class ApiKeySessions:
         return attrs.evolve(identity, realm=hello.realm or identity.realm)
 
     def review(self, identity: Identity) -> Identity:
-        """Return ``identity``, or raise ``Unauthenticated`` if its key no longer opens the same session."""
+        """Return ``identity``, or raise ``Unauthenticated`` if its API key has been changed or removed."""
         if identity.source not in self._callers:
             raise Unauthenticated(KEY_ENDED)
         return identity
 
     def caller_of(self, identity: Identity) -> Caller | None:
-        """Return the caller whose role limits a session, or None if the session was not opened with an API key.
+        """Return the ``Caller`` for the API key that opened a session, or None if the session did not use a key.
 
         Raises:
             Unauthenticated: If the key has since been changed or removed.

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
 
 GZIP_LEVEL: Final = 1
-"""Level 1 shrinks 100 KB of metrics to a tenth in 1 ms. Higher levels save little more."""
+"""Level 1 compresses 100 KB of metrics to about 10 KB in 1 ms. Higher levels save little more."""
 
 DropCounts = Callable[[], Iterable[tuple[str, dict[str, int]]]]
 """Returns each listener's name and the number of connections that it dropped, by reason.
@@ -288,7 +288,7 @@ class NodeCollector(Collector):
 
 
 def resident_bytes() -> int:
-    """Return the process's resident memory, or its peak on systems without ``/proc``."""
+    """Return the process's resident memory. On systems without ``/proc``, return its peak resident memory."""
     try:
         with open("/proc/self/statm") as file:
             return int(file.read().split()[1]) * resource.getpagesize()
@@ -341,7 +341,7 @@ class MetricsEndpoint:
         return self._registry.collect()
 
     def text(self, accept: str = "", families: Iterable[Metric] | None = None) -> tuple[bytes, str]:
-        """Encode the families in the format chosen by an ``Accept`` header, and return them with the content type."""
+        """Encode metric families in the format that the ``Accept`` header asks for. Return the body and its type."""
         encode, content_type = choose_encoder(accept)
         return encode(self._registry if families is None else _Collected(families)), content_type
 

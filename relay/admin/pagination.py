@@ -1,7 +1,7 @@
 """Cursor-based pagination of large in-memory collections, without blocking the reactor.
 
-Even a scan of 100,000 names is cheap: most names sort after the page collected so far, and a single comparison rules
-each of them out. Only the rest are matched against the search text and the caller's permissions.
+Even a scan of 100,000 names is cheap. Once the page is full, most names sort after its last row, so a single comparison
+rejects each of them. Only the remaining names are checked against the search text and the caller's permissions.
 """
 
 from __future__ import annotations
@@ -16,10 +16,13 @@ from relay.config.types import WHOLE_MAX
 from relay.wire.names import is_pattern, matches
 
 SCAN_BATCH_SIZE: Final = 1000
-"""The number of names to scan before yielding to the reactor. Searching them all takes half a millisecond."""
+"""The number of names to scan before yielding to the reactor. Searching one batch takes half a millisecond."""
 
 SortKey = tuple[int, Any]
-"""A row's sort key: its negated rank, so that the highest comes first, and then its name."""
+"""A row's sort key, which consists of its negated rank and its name.
+
+The rank is the number by which a list is sorted, such as a subscriber count. Negating it puts the highest first.
+"""
 
 
 def chosen(pattern: str, search: str) -> Callable[[str], bool]:
@@ -40,7 +43,8 @@ def named(
 ) -> Iterable[Any]:
     """Return the keys of ``known`` that have to be scanned.
 
-    If ``only`` or ``pattern`` gives literal names, just those are looked up, which avoids a full scan.
+    Normally, all keys are returned. If ``only`` lists specific names, or ``pattern`` has no wildcards, those names are
+    looked up directly, which avoids a full scan.
     """
     if not only and (not pattern or is_pattern(pattern)):
         return known

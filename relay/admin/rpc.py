@@ -1,9 +1,9 @@
 """Exposes the admin operations as procedures named ``$admin.NAME``, for clients and the command line.
 
 The call's body is the request, as a JSON or MessagePack object. A session needs a ``call`` permission whose pattern
-starts with ``$admin``, such as ``$admin.**`` or ``$admin.session.list``, and it acts in its own realm. If anonymous
-sessions are allowed, sessions from this host have access too, since they could claim any identity anyway. A
-session that was opened with an API key is limited to that key's role.
+starts with ``$admin``, such as ``$admin.**`` or ``$admin.session.list``, and the operation runs in that session's
+realm. If anonymous sessions are allowed, sessions from this host need no such permission, because they could claim any
+identity anyway. A session that was opened with an API key is limited to that key's role.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def add_procedures(application: Application, dispatcher: AdminDispatcher, keys: ApiKeySessions) -> None:
-    """Register a procedure for each operation. The hub must have an access check for ``PREFIX``."""
+    """Register a procedure for each operation. ``Hub.guards`` must contain an access check for ``PREFIX``."""
     for operation in OPERATIONS.values():
         handler = (_stream if operation.follows else _procedure)(dispatcher, operation, keys)
         application.add_own(f"{PREFIX}.{operation.name}", handler)

@@ -47,12 +47,12 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
     "console/console.css": ("admin/console/console.css", "text/css; charset=utf-8"),
     **{f"console/{name}.js": (f"admin/console/{name}.js", "text/javascript; charset=utf-8") for name in CONSOLE},
 }
-"""Path -> (file in the package, content type)."""
+"""Maps each URL path to a file in the package and its content type."""
 BROWSER_CLIENT: Final = "client/browser"
 DEMO: Final = "admin/static"
 CONSOLE_PAGES: Final = "admin/console"
 ALL_PAGES: Final = (BROWSER_CLIENT, DEMO, CONSOLE_PAGES)
-"""The groups of files in ``STATIC``. Each is named after its directory, and a listener can turn it off."""
+"""The groups of files in ``STATIC``. Each is named after its directory, and can be disabled per listener."""
 _PACKAGE: Final = files("relay")
 
 SECURITY: Final[Headers] = [
@@ -84,7 +84,10 @@ def answer(make: Callable[[], tuple[int, object]]) -> Handler:
 
 
 def readiness_handler(ready: Callable[[Collection[str]], tuple[int, object]]) -> Handler:
-    """Return the handler of ``/readyz``. ``ready`` receives the kinds of problem in the ``exclude`` parameter."""
+    """Return the handler of ``/readyz``.
+
+    ``ready`` is called with the kinds of problem to ignore, which the request lists in its ``exclude`` parameter.
+    """
 
     async def serve(request: Request) -> Response:
         exclude = {kind for each in parse_qs(request.query).get("exclude", ()) for kind in each.split(",")}

@@ -1,10 +1,11 @@
-"""Sends an admin request to all the nodes it concerns, so that any node can answer for the whole cluster.
+"""Sends an admin request to all relevant nodes, so that any node can answer for the whole cluster.
 
     AdminDispatcher ─▶ FanoutCoordinator ─┬─▶ the local handler
                                           └─▶ ``remote_requests`` ══▶ the handler on each other node
 
-``Operation.nodes`` selects the nodes, and each has a time limit to respond. ``merge`` combines the replies field by
-field, and ``merge_pages`` combines paginated lists. The result names the nodes that did not respond.
+``Operation.nodes`` determines which nodes receive the request. Each node must respond within a time limit. ``merge``
+combines the replies field by field, and ``merge_pages`` combines paginated lists. The result lists the nodes that did
+not respond.
 """
 
 from __future__ import annotations
@@ -51,10 +52,10 @@ class FanoutCoordinator:
 
     Args:
         members: Returns the numbers of all nodes that are expected to be up, as far as they are known.
-        first: The number of the worker that represents this node, or 0 if the node has no workers.
+        first: The process number of this node's primary worker, or 0 if the node has no worker processes.
         leader: Returns the leader's node number, or 0 if it is unknown.
-        cluster: Whether the node is in a cluster, where workers are reported under their node's number. Otherwise every
-            peer is a worker and is shown as a separate node.
+        cluster: Whether the node is in a cluster. If it is, each worker's data is reported under the number of its
+            node. If it is not, all other processes are workers of this node, and each is shown as a separate node.
     """
 
     def __init__(
@@ -87,7 +88,7 @@ class FanoutCoordinator:
         return operation.nodes == HERE and (operation.permission == "publish" or not self._is_secondary_worker())
 
     def _is_secondary_worker(self) -> bool:
-        """Return True if this process is a worker and another worker represents the node."""
+        """Return True if this process is a worker other than the node's primary worker."""
         remote_nodes = self._hub.remote_nodes
         return self._first > 0 and remote_nodes is not None and remote_nodes.node != self._first
 
@@ -121,11 +122,12 @@ class FanoutCoordinator:
         """Select the nodes that a request is for.
 
         Returns:
-            This node's number (0 if it is standalone), and the target nodes by number, with None for this node.
+            A pair. The first item is this node's number, or 0 if it is standalone. The second maps the number of each
+                target node to its ``NodeInfo``, or to None for this node.
 
         Raises:
             NotFound: If the request names an unknown node.
-            BadBody: If it asks for all nodes but the operation applies to only one.
+            BadBody: If the request is for all nodes, but the operation can run on only one node at a time.
         """
         named, remote_nodes = getattr(request, "node", ""), self._hub.remote_nodes
         own = 0 if remote_nodes is None else remote_nodes.node
@@ -185,8 +187,8 @@ class FanoutRequest:
     async def ask_again(self, requests: Mapping[int, tuple[Request, tuple[str, ...]]]) -> Answers:
         """Send a separate request to each node.
 
-        ``requests`` holds a request and a tuple of row names for each node. The node returns only those rows of the
-        list. If the tuple is empty, the rows are not restricted.
+        ``requests`` maps each node's number to a request and a tuple of row names. If the tuple is not empty, the node
+        returns only the rows with those names.
         """
         waiting = {
             node: self._send(other, *requests[node]) for node in requests if (other := self._nodes[node]) is not None
@@ -235,7 +237,7 @@ class FanoutRequest:
 
 
 def _replies(answers: Answers, own: int) -> list[Reply]:
-    """Return the successful replies, this node's first. Raise ``RelayError`` if there are none."""
+    """Return the successful replies, starting with the one from this node. Raise ``RelayError`` if there are none."""
     found = [answers[node] for node in sorted(answers, key=lambda node: (node != own, node))]
     replies = [each for each in found if isinstance(each, Reply)]
     if replies:

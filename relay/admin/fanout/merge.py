@@ -18,7 +18,7 @@ Rule = Callable[[Sequence[Any]], Any]
 
 
 def merged(replies: Sequence[R]) -> R:
-    """Merge one or more replies. For a single-valued field, the first non-empty value wins."""
+    """Merge one or more replies. A field that declares no rule gets the first non-empty value."""
     first = replies[0]
     if len(replies) == 1:
         return first
@@ -28,7 +28,7 @@ def merged(replies: Sequence[R]) -> R:
 def set_origin(reply: R, node: str) -> R:
     """Record ``node`` as the origin of ``reply`` and its rows.
 
-    The frozen struct is modified in place, so it must not be shared.
+    ``reply`` is modified in place even though it is a frozen struct, so no other code may be using it.
     """
     for name, inner in _node_fields(type(reply)):
         value = getattr(reply, name)
@@ -51,8 +51,8 @@ def _rules(kind: type[Reply]) -> tuple[tuple[str, Rule], ...]:
 def _node_fields(kind: type[Reply]) -> tuple[tuple[str, type[Reply] | None], ...]:
     """Return the fields that have to be filled in with a node number.
 
-    Each field is returned in a pair. The second item is None if the field itself holds the node number. If the number
-    belongs in nested structs, the second item is their type.
+    Each result is a pair of the field's name and a type. If the field contains nested structs that need the node
+    number, the type is that of the nested structs. If the field itself holds the number, the type is None.
     """
     found: list[tuple[str, type[Reply] | None]] = []
     for each in _fields(kind):
@@ -128,7 +128,7 @@ def key(row: Reply) -> Key:
 
 
 def same_rows(kind: type[Reply], name: str) -> bool:
-    """Return True if the same row of the list field ``name`` can come from several nodes."""
+    """Return whether several nodes can return rows that describe the same object in the list field ``name``."""
     return dict(_rules(kind))[name] is _rows
 
 

@@ -1,14 +1,17 @@
 """Merges one page of a list from each node into a single page.
 
-Every node is sent the same cursor and returns the first rows after it. The rows are sorted together. The merged list
-has no gaps up to the point where the first of the nodes' pages ends. A page of 50 therefore costs 50 rows from each
-node. The next cursor means the same on every node, so any node can answer the next request. It also stays valid when
-rows come and go.
+Every node receives the same cursor, and returns its first rows after that cursor. All of these rows are then sorted
+together. The merged list is known to be complete only as far as the page that ends earliest, because that node may have
+more rows. To return 50 rows, it is therefore necessary to request 50 from every node.
 
-A list may be sorted by a count. A row's position then depends on the highest count that any one node has for it, but
-the displayed count is the sum over all nodes. To compute the sum, the row is fetched by name from each node whose page
-did not include it. If the row ranks before the cursor on one of those nodes, it has already appeared on an earlier page
-and is skipped.
+A cursor has the same meaning on every node, so any node can answer the request for the next page. It also stays valid
+when rows are added or removed.
+
+Some lists are sorted by a count, such as a channel's number of subscribers, and several nodes may have a row for the
+same channel. The row is sorted by the highest count on any single node, but it displays the sum over all nodes. To
+compute that sum, the row is requested by name from each node whose page did not include it. This may reveal that the
+row has an even higher count on one of those nodes, and belongs before the cursor. In that case it has already appeared
+on an earlier page, and is skipped.
 """
 
 from __future__ import annotations
@@ -27,20 +30,20 @@ from relay.errors import RelayError
 ROUNDS_MAX: Final = 10
 """The maximum number of request rounds for one page.
 
-Another round is needed when every row returned has already appeared on an earlier page. At the limit, the caller gets
-an empty page and a cursor from which to continue.
+Another round is needed when all the rows that the nodes returned have already appeared on an earlier page. At the
+limit, the caller gets an empty page and a cursor from which to continue.
 """
 
 Answers = Mapping[int, Reply | RelayError]
 """Replies by node number."""
 Ask = Callable[[Mapping[int, tuple[Any, tuple[str, ...]]]], Awaitable[Answers]]
-"""Sends each node a request, optionally restricted to the named rows."""
+"""A function that sends a request to each of the given nodes, optionally for certain named rows only."""
 
 
 async def join(
     pages: Pages, request: Any, answers: Answers, ask: Ask, cooperate: Callable[[], Awaitable[object]]
 ) -> Any:
-    """Return one reply containing at most a page of the rows in ``answers``, in order.
+    """Merge the nodes' pages in ``answers`` into one reply that contains at most one page of sorted rows.
 
     Args:
         ask: Sends follow-up requests to the nodes.
@@ -122,7 +125,7 @@ async def _read(
 def _record_positions(
     positions: dict[Key, SortKey], table: Mapping[Key, Any], position_of: Callable[[Any], SortKey]
 ) -> None:
-    """Record the earliest position of each row in ``positions``."""
+    """Update ``positions`` with the sort position of each row in ``table``, keeping the earliest for each row."""
     for name, row in table.items():
         at = position_of(row)
         if name not in positions or at < positions[name]:

@@ -3,9 +3,12 @@
     ``ask`` ─▶ internode call (target ``operate``) ══▶ RemoteRequestHandler.pull ─▶ AdminDispatcher
             ◀── the MessagePack reply in chunks, or an error ══════◀─┘
 
-The node that receives the original request checks authorization, and sends the caller's realm and name permissions
-along. Older nodes do not advertise ``ERRANDS`` in their handshake. They are sent only the operations they support,
-which are those that change sessions (see ``RemoteRequestHandler.tell``).
+The node that receives the original request checks that the caller may run the operation. The forwarded request includes
+the caller's realm, and the channels, procedures and queues that the caller may use.
+
+A node that supports this protocol lists the feature ``ERRANDS`` in its handshake. Older nodes support only the
+operations that change sessions, which are sent to them in an older format (see ``ask_legacy_node`` and
+``RemoteRequestHandler.tell``).
 """
 
 from __future__ import annotations
@@ -38,7 +41,10 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.admin.errands")
 
 CHUNK_BYTES: Final = 131_072
-"""The maximum size of a reply chunk. Client messages share the link and have to wait for each chunk."""
+"""The maximum size of a reply chunk.
+
+Replies share the link between the nodes with client messages, which a large chunk would delay.
+"""
 REALM: Final = "-"
 """A placeholder realm, because every message between nodes must have one.
 
@@ -52,9 +58,9 @@ class RemoteRequest(msgspec.Struct, array_like=True, frozen=True):
     """The body of a forwarded request. Later versions may append fields.
 
     Attributes:
-        may: The caller's permissions, as patterns by action.
+        may: Maps each action to the name patterns for which the caller is permitted to perform it.
         user: The user that the permissions apply to.
-        only: For a list, the names of the rows to return, regardless of pagination.
+        only: For a list operation, the names of the rows to return instead of a page.
     """
 
     request: msgspec.Raw
@@ -164,7 +170,10 @@ def error_in(answer: Message) -> errors.RelayError:
 
 @implementer(IRemoteAdmin)
 class RemoteRequestHandler:
-    """Runs admin requests forwarded by other nodes. ``workers`` is True if they are workers of the same node."""
+    """Runs admin requests that other nodes have forwarded.
+
+    ``workers`` is True if the requests come from other worker processes of this same node.
+    """
 
     def __init__(self, dispatcher: AdminDispatcher, workers: bool = False) -> None:
         self._dispatcher = dispatcher

@@ -3,7 +3,8 @@
     bytes ─▶ google.protobuf ─▶ plain values ─▶ msgspec.convert ─▶ Request       validated as in the HTTP API
     Reply ─▶ plain values ─▶ google.protobuf ─▶ bytes
 
-Unknown fields are rejected, as they are over HTTP, because ignoring them would misread a newer client's request.
+Unknown fields are rejected, as they are over HTTP. If they were ignored, a request from a newer client could do
+something other than what the client intended.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ _INFO: Final = MessageDefinition("ErrorInfo", (
     Field(1, "reason", "string"), Field(2, "domain", "string"), Field(3, "metadata", "string", "map"),
 ))  # fmt: skip
 FILE: Final = File("google/rpc/error_details.proto", "google.rpc", (_INFO,), None)
-"""Served by reflection, so that tools can display the details."""
+"""The definition of the error details. Reflection serves it, so that tools can display them."""
 _STATUS: Final = (
     MessageDefinition("Status", (
         Field(1, "code", "int32"), Field(2, "message", "string"), Field(3, "details", "Any", "repeated"),

@@ -41,7 +41,10 @@ FILE: Final = File(
 
 
 class Health:
-    """Reports whether the node is ready, for any name in ``services`` or for "", the node as a whole."""
+    """Reports whether the node is ready.
+
+    A request may name any of ``services``, or "" for the node as a whole. The status is the same for all of them.
+    """
 
     def __init__(self, ready: Callable[[], bool], services: Collection[str], wheel: TimerWheel) -> None:
         self._ready = ready

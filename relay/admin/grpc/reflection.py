@@ -1,7 +1,7 @@
 """gRPC server reflection, which lets tools such as ``grpcurl`` discover methods and messages.
 
-The two versions of the service differ only in name; older tools use ``v1alpha``. No API key is needed, because the same
-information is public in ``docs/relay.proto``.
+The service is offered as both ``v1`` and ``v1alpha``, which differ only in name. Older tools use ``v1alpha``. No API
+key is needed, because the same information is public in ``docs/relay.proto``.
 
 Source: https://github.com/grpc/grpc/blob/master/doc/server-reflection.md.
 """

@@ -25,7 +25,7 @@ from relay.wire.protobuf import Field, File, Label, MessageDefinition, Method, S
 
 PACKAGE: Final = FRAMES.package
 JSON: Final = "JSON"
-"""A placeholder type for arbitrary JSON values, replaced by ``string``. No message has this name."""
+"""A placeholder type name for fields that hold any JSON value. It becomes ``string`` in the ``.proto`` file."""
 LIST: Final = "Texts"
 """The message that wraps a list of strings, because a map value cannot be a repeated field."""
 ABOUT: Final = (
@@ -93,7 +93,10 @@ def _written(struct: type, field: inspect.Field) -> Field:
 
 
 def _label(kind: str, label: Label) -> Label:
-    """Drop ``optional`` from message fields, whose presence is always tracked."""
+    """Return the field's label, omitting ``optional`` if the field's type is a message.
+
+    Protocol Buffers always tracks whether such a field is present.
+    """
     return "" if label == "optional" and kind not in (JSON, "string", "int64", "double", "bool", "bytes") else label
 
 

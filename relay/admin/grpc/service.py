@@ -97,7 +97,7 @@ class GrpcAdminService:
     def find(self, call: GrpcCall, operations: bool) -> MessageReceiver:
         """Return the handler for ``call``, or raise ``status.GrpcError``.
 
-        ``operations`` says whether the listener serves the admin operations.
+        ``operations`` indicates whether the listener serves the admin operations.
         """
         path = call.request.path
         factory = self.methods.get(path) if operations else None

@@ -117,7 +117,10 @@ class ChannelOperations:
     async def _without_subscribers(
         self, request: ListChannels, caller: Caller, fits: Callable[[str], bool], rank: Callable[[str], int] | None
     ) -> Collection[str]:
-        """Return the channels with a history or recent publications that may belong on the requested page."""
+        """Return additional candidates for the requested page, which need not have subscribers.
+
+        These are channels that have a stored history or recent publications.
+        """
         realm = caller.realm or "default"
         active = set(self.activity.names(realm))
         if caller.only or (request.pattern and not names.is_pattern(request.pattern)):

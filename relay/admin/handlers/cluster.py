@@ -16,7 +16,7 @@ Change = Literal["add", "promote", "remove"]
 
 
 class ClusterBackend(Protocol):
-    """The cluster service, as the admin operations use it."""
+    """The interface through which the admin operations use the cluster service."""
 
     def seen(self) -> ClusterShown:
         """Return the current state of the cluster as this node sees it."""

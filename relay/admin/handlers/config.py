@@ -13,7 +13,7 @@ from relay.config.types import Sent
 from relay.errors import BadBody, ConfigError, Conflict, Unsupported
 
 Changes = tuple[list[str], list[str]]
-"""The changed settings that apply immediately, and those that need a restart."""
+"""Two lists of changed settings: those that take effect immediately, and those that need a restart."""
 
 
 class ConfigFile(Protocol):
@@ -24,8 +24,8 @@ class ConfigFile(Protocol):
     def changes(self, sent: Sent | None = None) -> Changes:
         """Return the settings that a reload would change.
 
-        If ``sent`` is given, it is checked in place of the file. If the configuration is invalid, raise a
-        ``ConfigError`` that lists every problem.
+        ``sent`` is a configuration that the caller submitted. If it is given, it is checked instead of the file. If the
+        configuration is invalid, raise a ``ConfigError`` that lists every problem.
         """
 
     def reload(self) -> Changes:

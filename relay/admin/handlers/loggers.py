@@ -32,7 +32,7 @@ class LevelOverride(Protocol):
 
 
 class LogLevelBackend(Protocol):
-    """Controls the node's log levels. ``log`` holds the configured ones."""
+    """Controls the node's log levels. ``log`` holds the levels from the configuration."""
 
     log: Log
 
@@ -44,7 +44,7 @@ class LogLevelBackend(Protocol):
         """Override a logger's level, or restore the configured level if ``level`` is ""."""
 
     def names(self) -> Iterable[str]:
-        """Return the names of the loggers that have emitted an event, even one that was filtered out."""
+        """Return the names of the loggers that have emitted an event, even if its level was too low to be logged."""
 
 
 class LoggerOperations:

@@ -50,7 +50,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 BATCH_SIZE: Final = 50
-"""The number of messages to send before yielding to the reactor. They take about a millisecond."""
+"""The number of messages to send before yielding to the reactor. A batch takes about a millisecond."""
 
 Table = tuple[tuple[int, ...], Callable[[Content], tuple[Any, ...]]]
 
@@ -94,7 +94,7 @@ class MessageOperations:
         return _published(found) if isinstance(found, Message) else then(_published, found)
 
     def _push(self, request: Push, caller: Caller) -> Pushed | Awaitable[Pushed]:
-        """Push a message to one target. Conflicting targets are rejected, because all but one would be ignored."""
+        """Push a message to one target. A request with conflicting targets is rejected."""
         if request.queue or request.everybody or request.device:
             _check_target(request)
         if 0 < request.deliver_at < table.YEAR_2001_MS:
@@ -142,7 +142,7 @@ class MessageOperations:
         return Broadcasted(reached=sum(each for each in found if isinstance(each, int)), missed=missed)
 
     async def _batch(self, request: Batch, caller: Caller) -> Batched:
-        """Start the steps in order, and return their replies in the same order."""
+        """Start the batch's requests in order, and return their replies in the same order."""
 
         async def one(step: Step) -> Stepped:
             publish, push, call = step.publish, step.push, step.call

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from relay.core.realm import Procedure, Registration
 
 SHOWN_MAX: Final = 100
-"""The maximum number of providers, and of calls, listed for one procedure."""
+"""The maximum number of providers listed for one procedure. The same limit applies to its pending calls."""
 
 
 class ProcedureOperations:

@@ -40,7 +40,10 @@ if TYPE_CHECKING:
     from relay.interfaces.records import QueueItem
 
 READS_MAX: Final = 16
-"""The number of queues whose oldest message is read at a time. Deliveries wait behind these reads."""
+"""The maximum number of concurrent reads of a queue's oldest message.
+
+Message deliveries use the same store, and have to wait until these reads are done.
+"""
 
 
 class QueueOperations:
@@ -94,7 +97,9 @@ class QueueOperations:
         )  # fmt: skip
 
     def _oldest_ms(self, queue: Queue) -> Deferred[int]:
-        """Read the age of a queue's first message. It is 0 if the read fails, so that the other rows are still listed.
+        """Read the age of a queue's oldest message, in milliseconds.
+
+        If the read fails, the result is 0 instead of an error, so that the other queues can still be listed.
         """
         registry = self._queues.registry
         age: Deferred[int] = Deferred()

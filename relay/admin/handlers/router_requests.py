@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SPARE_MAX: Final = 100
-"""The maximum number of realms with a cached session. Creating a session adds 10% to the cost of a publish."""
+"""The maximum number of realms for which an internal session is kept for reuse.
+
+Creating a new session for each request would add 10% to the cost of a publish.
+"""
 METHOD: Final = "operator"
 """The authentication method reported for admin callers."""
 

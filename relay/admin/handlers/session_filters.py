@@ -1,7 +1,7 @@
 """Compiles the session filters of an admin request into predicates.
 
-One request may scan 100,000 sessions, so only the filters in use are evaluated, and each is a single expression where
-possible.
+One request may scan 100,000 sessions, so the predicates have to be fast. Only the filters that the request sets are
+evaluated, and each is a single expression where possible.
 """
 
 from __future__ import annotations

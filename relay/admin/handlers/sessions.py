@@ -39,13 +39,13 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 SCAN_BATCH_SIZE: Final = 500
-"""The number of sessions to scan before yielding to the reactor. They take at most a millisecond."""
+"""The number of sessions to scan before yielding to the reactor. A batch takes at most a millisecond."""
 SHOWN_MAX: Final = 250
 """The number of rows to build before yielding to the reactor."""
 CHANGED_MAX: Final = 20
 """The number of sessions to change before yielding to the reactor."""
 NAMES_MAX: Final = 100
-"""The maximum number of channels, and of procedures, listed for one session."""
+"""The maximum number of channels listed for one session. The same limit applies to its procedures."""
 
 
 class SessionOperations:
@@ -64,7 +64,7 @@ class SessionOperations:
         dispatcher.register(table.REVOKE_TOKEN, self._revoke)
 
     async def _list(self, request: ListSessions, caller: Caller) -> SessionPage:
-        """Return a page of sessions, newest first. The cursor stays valid even if its session has ended."""
+        """Return a page of sessions, newest first. A cursor stays valid after the session that it names has ended."""
         newest = NewestSessionsPage(request.after, request.limit)
         if request.order == "waiting":
             slow: list[Session] = []
@@ -112,7 +112,10 @@ class SessionOperations:
         return SessionsChanged(sessions=changed)
 
     async def _revoke(self, request: RevokeToken, caller: Caller) -> SessionsChanged:
-        """Record a revocation, then close the affected sessions. Clients with a new token reconnect automatically."""
+        """Record a revocation, then close the affected sessions.
+
+        A client that can obtain a new token reconnects automatically.
+        """
         if bool(request.token) == bool(request.user):
             raise errors.BadBody("give either token or user")
         realm = caller.realm or "default"
@@ -169,7 +172,8 @@ class SessionOperations:
     ) -> AsyncIterator[Iterable[Session]]:
         """Yield the matching sessions in batches, letting the reactor run in between.
 
-        ``newest`` is the page being collected, if any. Sessions that cannot be on that page are skipped.
+        If the caller is collecting a page of results, it passes the page as ``newest``. Sessions that cannot belong on
+        that page are then skipped.
         """
         passed = session_filters.tests(request, caller.realm, self._sessions.connections)
         candidates = self._candidates(request, caller)
@@ -229,8 +233,10 @@ class SessionOperations:
 class NewestSessionsPage:
     """Collects one page of the newest sessions after a cursor.
 
-    A node stores sessions roughly in start order, so one comparison rules out most of them. The order is not exact,
-    because clocks get adjusted and sessions are restored from disk or migrate from other nodes.
+    A node stores its sessions roughly in the order in which they started. Once the page is full, most remaining
+    sessions are therefore too old, and a single comparison rejects each of them. They still have to be checked, because
+    the order is not exact: the clock can be adjusted, and sessions can be restored from disk or migrate from other
+    nodes.
     """
 
     def __init__(self, after: str, limit: int) -> None:

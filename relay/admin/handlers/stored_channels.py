@@ -16,14 +16,20 @@ T = TypeVar("T")
 
 
 class StoredChannels:
-    """Queries all local history stores. ``catalogs`` returns them; in a cluster, they change with the leaders."""
+    """Queries all of this process's history stores.
+
+    ``catalogs()`` returns the stores. In a cluster, they change as this node gains or loses leadership of Raft groups.
+    """
 
     def __init__(self, clock: IReactorTime, catalogs: Callable[[], Iterable[IHistoryCatalog]] = tuple) -> None:
         self._clock = clock
         self._catalogs = catalogs
 
     async def first(self, realm: str, fits: Callable[[str], bool], after: str, count: int) -> list[str]:
-        """Return each store's first ``count`` matching names after ``after``. Raises ``RelayError``."""
+        """Return channel names that sort after the name ``after`` and satisfy ``fits``.
+
+        The result contains the first ``count`` such names from each store. Raises ``RelayError``.
+        """
         found: list[str] = []
         for catalog in list(self._catalogs()):
             cursor, missing = after, count
@@ -37,7 +43,10 @@ class StoredChannels:
         return found
 
     async def counts(self, realm: str, names: Sequence[str]) -> dict[str, int]:
-        """Return the number of stored publications for those of ``names`` that have any. Raises ``RelayError``."""
+        """Return the number of stored publications for each channel in ``names``.
+
+        Channels with no stored publications are omitted. Raises ``RelayError``.
+        """
         found: dict[str, int] = {}
         for catalog in list(self._catalogs()) if names else ():
             found |= await _result(catalog.counts, realm, names)

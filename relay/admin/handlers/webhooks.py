@@ -13,7 +13,7 @@ from relay.errors import NotFound
 
 
 class WebhookBackend(Protocol):
-    """The webhook delivery service, as the admin operations use it."""
+    """The interface through which the admin operations use the webhook delivery service."""
 
     def shown(self) -> Sequence[WebhookShown]:
         """Return the current state of every webhook."""

@@ -1,7 +1,8 @@
 """Recent rates of individual channels and queues, for the console's lists and charts.
 
-Both keep a sample every ``STEP_S`` seconds for ten minutes. Queues are sampled from the counters that ``/metrics``
-reads, so they cost nothing per message. Channels have no such counters, and are counted only on demand.
+A sample is taken every ``STEP_S`` seconds and kept for ten minutes. Queue rates come from the counters that
+``/metrics`` already needs, so they add no cost per message. Channels have no such counters. Their publications are
+counted only for a limited time after a caller has requested channel rates.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from relay.core.queues.registry import QueueRegistry
 
 WATCH_S: Final = STEP_S * SAMPLES_MAX
-"""Channels are counted for this long after the last request for their rates."""
+"""How long publications continue to be counted after the last request for channel rates."""
 DIGITS: Final = 2
 
 
@@ -43,7 +44,8 @@ class Sampler:
 class ChannelActivity(Sampler):
     """The publication rates of up to ``CHANNELS_MAX`` channels.
 
-    The busier half keep their places from one sample to the next, so that one-off channels cannot displace them.
+    Only a limited number of channels can be counted in each interval. Half of that capacity is reserved for the
+    channels that were busiest in the previous interval, so that a flood of briefly used channels cannot displace them.
     """
 
     def __init__(self, hub: Hub, lane: FastPath | None = None) -> None:
@@ -97,7 +99,7 @@ class ChannelActivity(Sampler):
 
 
 class QueueSample(NamedTuple):
-    """A queue's messages enqueued and acknowledged per second, and its depth."""
+    """One sample of a queue: its enqueue and acknowledgement rates per second, and the number of messages in it."""
 
     enqueued: float
     acked: float
@@ -105,7 +107,10 @@ class QueueSample(NamedTuple):
 
 
 class QueueActivity(Sampler):
-    """The rates and depths of the queues that have counters of their own (``queue_limits.metrics_max``)."""
+    """The recent rates and depths of individual queues.
+
+    Only queues that have their own metrics are sampled. ``queue_limits.metrics_max`` limits their number.
+    """
 
     def __init__(self, registry: QueueRegistry, now_s: float) -> None:
         super().__init__(now_s)

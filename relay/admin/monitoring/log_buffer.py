@@ -55,7 +55,8 @@ class LogBuffer:
     def find(self, level: str, search: str, after: int, limit: int) -> tuple[LineShown, ...]:
         """Return the last ``limit`` matching lines, oldest first.
 
-        A line matches if it is at ``level`` or above, is numbered higher than ``after`` and contains ``search``.
+        A line matches if it is at ``level`` or above, has a sequence number greater than ``after``, and contains
+        ``search``.
         """
         levels, part = LEVELS[LEVELS.index(level) :], search.casefold()
         found: deque[LineShown] = deque()

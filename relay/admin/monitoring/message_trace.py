@@ -1,14 +1,15 @@
 """Records the steps that messages take through a node, and how long each step lasts.
 
-``MessageTracer`` observes the hub. When a message is accepted, it attaches a ``MessageTrace`` in the ``FOLLOWED``
-field, which travels with the message. Hooks, storage and delivery each add a step. A reply, an error or ``TIMEOUT_S``
-seconds of inactivity ends the trace, which is then passed to its subscribers.
+``MessageTracer`` is notified of each message that the node handles. When a message is accepted, the tracer stores a
+``MessageTrace`` in the message's ``FOLLOWED`` field. Hooks, storage and delivery each add a step to the trace. The
+trace ends when the message gets a reply or an error, or after ``TIMEOUT_S`` seconds of inactivity. It is then passed to
+the subscribers. In this module, a subscriber is a running ``trace`` admin operation.
 
 A message forwarded to another node carries its trace ID, so that the steps recorded there can be matched up.
 
-Tracing costs nothing while there are no subscribers, because the observer is not installed. Otherwise at most
-``api.traced_per_s_max`` messages per second are traced, and each subscriber buffers at most ``WAITING_MAX`` traces. The
-rest are counted as skipped.
+Tracing costs nothing while there are no subscribers, because the tracer is then not registered. While there are
+subscribers, at most ``api.traced_per_s_max`` messages per second are traced, and each subscriber buffers at most
+``WAITING_MAX`` traces. Messages beyond these limits are counted as skipped.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ SHOWN: Final = (kinds.USER, kinds.SESSION, kinds.QUEUE, kinds.TRACEPARENT)
 KINDS: Final = CHANNEL_KINDS | PROCEDURE_KINDS | QUEUE_KINDS | {kinds.PRESENCE, kinds.BIND}
 """The frame kinds that are traced. A reply is recorded as a step of its request."""
 PAYLOAD_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.PULL, kinds.PUSH))
-"""The kinds whose body belongs to the application."""
+"""The frame kinds whose body is application data."""
 READS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
 """Read-only frame kinds.
 
@@ -67,7 +68,8 @@ StepName = Literal["accepted", "hook", "stored", "nodes", "delivered", "sent", "
 class MessageTrace:
     """The steps recorded for one message.
 
-    It copies the fields it displays instead of referring to the message, which would create a reference cycle.
+    The trace copies the message fields that it displays. The message refers to the trace, so keeping the message itself
+    would create a reference cycle.
     """
 
     __slots__ = (
@@ -145,15 +147,21 @@ class TraceSubscriber:
         return self._names(message)
 
     def selects(self, kind: int, name: str) -> bool:
-        """Return True if a message with this kind and name may match the filter, depending on its sender."""
+        """Return whether a message with this kind and name could match the filter, ignoring who sent it."""
         return kind in KINDS and self._names(Message(kind, name))
 
     def belongs(self, realm: str, message: Message) -> bool:
-        """Return True if this subscriber may need a message's local steps to complete another node's trace."""
+        """Return whether this subscriber may need the steps that this node records for a forwarded message.
+
+        Those steps become part of a trace that began on another node.
+        """
         return realm == self._realm and self._names(message)
 
     def reaches(self, realm: str, message: Message, receivers: Iterable[Session]) -> bool:
-        """Return True if the filter names a user or session that receives the message, and the message matches."""
+        """Return whether the message matches the filter because of who receives it.
+
+        That is the case if the filter's user or session is among ``receivers``, and its other conditions also hold.
+        """
         request = self._wanted
         if realm != self._realm or not self._names(message):
             return False
@@ -214,7 +222,7 @@ class MessageTracer(MessageObserver):
         self.now = now
         self._subscribers: list[TraceSubscriber] = []
         self._open: dict[tuple[Session, int], MessageTrace] = {}
-        """Traces waiting for a reply, by the requesting session and ``seq``."""
+        """Traces that are waiting for a reply, keyed by the requesting session and the request's sequence number."""
         self._others: deque[MessageTrace] = deque()
         """Traces of messages that expect no reply."""
         self._budget = 0
@@ -231,7 +239,10 @@ class MessageTracer(MessageObserver):
     # --- subscribers ---------------------------------------------------------------------------------------------
 
     def add_subscriber(self, subscriber: TraceSubscriber) -> None:
-        """Add a subscriber, and start observing if it is the first. Raise ``LimitExceeded`` if there are too many."""
+        """Add a subscriber. Raise ``LimitExceeded`` if there are too many.
+
+        Adding the first subscriber turns tracing on.
+        """
         self.check()
         self._subscribers.append(subscriber)
         if len(self._subscribers) > 1:
@@ -242,7 +253,7 @@ class MessageTracer(MessageObserver):
         self._hub.observers.add(self)
 
     def remove_subscriber(self, subscriber: TraceSubscriber) -> None:
-        """Remove a subscriber, and stop observing if it was the last."""
+        """Remove a subscriber. Removing the last subscriber turns tracing off."""
         if subscriber not in self._subscribers:
             return
         self._subscribers.remove(subscriber)
@@ -257,7 +268,7 @@ class MessageTracer(MessageObserver):
         self._others.clear()
 
     def _tick(self) -> None:
-        """Reset the per-second budget, and report traces that have timed out."""
+        """Reset the number of messages that may be traced this second, and report traces that have timed out."""
         self._timer = self._hub.wheel.after(TICK_S, self._tick)
         self._budget = self.config.traced_per_s_max
         latest = self.now() - TIMEOUT_S
@@ -412,11 +423,11 @@ class MessageTracer(MessageObserver):
         self, message: Message, user: str, session: str, wants: Callable[[TraceSubscriber], bool],
         belongs: Callable[[TraceSubscriber], bool] | None = None,
     ) -> MessageTrace | None:  # fmt: skip
-        """Start a trace if a subscriber matches and this second's budget allows it.
+        """Start a trace if a subscriber matches and the limit of traces per second has not been reached.
 
         Args:
             wants: Selects the subscribers that want the trace.
-            belongs: Selects those that want it only as part of another node's trace.
+            belongs: Selects the subscribers that need it only as part of another node's trace.
         """
         subscribers = [each for each in self._subscribers if wants(each)]
         others = [each for each in self._subscribers if each not in subscribers and belongs(each)] if belongs else []

@@ -33,7 +33,7 @@ log = Logger()
 What = Literal["connection", "request", "page", "key"]
 
 ORDINARY: Final = frozenset((kinds.NORMAL, kinds.DRAIN, kinds.KICKED, kinds.REPLACED, kinds.REVOKED, kinds.IDLE))
-"""Close reasons that are not rejections."""
+"""The reasons for closing a connection that do not count as rejections."""
 TEXT_CHARS_MAX: Final = 300
 LOG_PERIOD_S: Final = 10.0
 """Each combination of error and frame kind is logged at most once in this period."""
@@ -70,7 +70,7 @@ class RejectionLog:
 
     Args:
         wall: Returns the Unix time in seconds.
-        clock: The clock for the rate limit of the log. Without it, nothing is logged.
+        clock: The clock that is used to rate-limit log messages. If it is None, rejections are not logged.
     """
 
     def __init__(self, wall: Callable[[], float], count_max: int, clock: SecondsClock | None = None) -> None:

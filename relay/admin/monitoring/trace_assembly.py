@@ -1,10 +1,11 @@
 """Assembles the trace of a message from fragments. A fragment holds the steps that one node recorded.
 
-The node that accepted the message sends the first fragment once the message has been answered. Fragments from other
-nodes are matched to it by trace ID, or by the message's offset in a history or queue.
+The main fragment comes from the node that accepted the message from the client. That node sends it once the message has
+been answered. Fragments from other nodes are matched to the main fragment by trace ID, or by the message's offset in a
+history or queue.
 
-A fragment waits briefly for the others. If they do not arrive, it is shown alone, provided that it matches the
-subscriber's filter by itself.
+Each fragment is held briefly while the related fragments arrive. If they do not arrive, the fragment is shown alone,
+provided that it matches the trace's filter by itself.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ from relay.util.timer_wheel import TimerWheel
 
 WAIT_S: Final = 0.5
 CALL_S: Final = 11.0
-"""How long the fragments of a call wait for the fragment from the caller's node.
+"""How long to hold other nodes' fragments of a call while waiting for the fragment from the caller's node.
 
 That node sends its fragment when the call is answered, or after ten seconds without an answer.
 """
 WAITING_MAX: Final = 1000
-"""The maximum number of pending fragments, and also of finished traces.
+"""The maximum number of pending fragments. The same limit applies to finished traces that have not been read.
 
-Beyond the limit, a new fragment is shown on its own without waiting, and a finished trace is skipped.
+At the limit, a new fragment is shown on its own without waiting, and a new finished trace is dropped.
 """
 
 

@@ -39,10 +39,13 @@ from relay.http.static_memory import file
 
 PREFIX: Final = "/api/v1/"
 SHORT: Final = {PUBLISH.name: "channel", CALL.name: "name"}
-"""Maps each operation that has a short form to the request field that is taken from the URL path."""
+"""The operations that have a short form, such as ``publish/CHANNEL``.
+
+Each operation's name maps to the request field whose value is the last part of the URL path.
+"""
 PARAMETERS_MAX: Final = 100
 TICKET_S: Final = 30.0
-"""A ticket's lifetime: long enough to open a connection."""
+"""The lifetime of a ticket (a single-use key), which is long enough to open a connection."""
 BODY_S: Final = 60.0
 """The time limit for receiving a request: enough for 2 MiB over a slow connection."""
 
@@ -59,7 +62,7 @@ Answering = Coroutine[Any, Any, Response]
 
 @cache
 def _openapi_handler() -> Handler:
-    """Build the OpenAPI document on first use, because it would add a tenth to the start-up time."""
+    """Build the OpenAPI document on first use, because building it would add 10% to the start-up time."""
     from relay.admin.rest.openapi import document
 
     return file(document(SHORT), "application/json", [])
@@ -78,7 +81,7 @@ class RestApi:
         self._limits = RouteLimits(request_bytes_max, BODY_S, None)
 
     def routes(self, openapi: bool = True) -> list[Route]:
-        """Return the API's routes, for a ``Site``. ``openapi`` includes the OpenAPI document."""
+        """Return the API's routes, for a ``Site``. If ``openapi`` is true, also serve the OpenAPI document."""
         found = [self._route("GET", "openapi.json", _serve_openapi)] if openapi else []
         for operation in OPERATIONS.values():
             post = partial(self._from_body, operation)
@@ -112,7 +115,7 @@ class RestApi:
         return self._answer(operation, request, read)
 
     def _short(self, operation: Operation[Any, Any], request: Request) -> Answering:
-        """Handle a short form, where the path names the target and the body is the message."""
+        """Handle a request such as ``publish/CHANNEL``, where the path names the target and the body is the message."""
         path_field = SHORT[operation.name]
 
         def read(data: bytes) -> Any:
@@ -182,7 +185,10 @@ class RestApi:
 
 
 async def _events(replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[ServerSentEvent, None]:
-    """Convert replies to events. The status has already been sent, so an error becomes a final ``error`` event."""
+    """Convert a stream of replies to server-sent events.
+
+    An error is reported as a final ``error`` event, because the HTTP status has already been sent.
+    """
     try:
         async with aclosing(replies) as found:
             async for reply in found:

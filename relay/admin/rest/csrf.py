@@ -12,13 +12,14 @@ from relay.http.message import Request
 def is_cross_origin(request: Request) -> bool:
     """Return True if the headers show that a page from another origin made the request.
 
-    Requests that the browser labels "same-site" count too, because they may come from another port on localhost.
+    A request that the browser labels "same-site" is also treated as cross-origin, because it may come from a page on
+    another port of localhost.
     """
     return origin.is_cross_origin(request.get(b"sec-fetch-site"), request.all(b"referer"), request.all(b"host"))
 
 
 def has_fetch_metadata(request: Request) -> bool:
-    """Return True if browsers send fetch metadata headers to this host.
+    """Return whether a browser would send fetch metadata headers (``Sec-Fetch-Site``) to the request's host.
 
     ``is_cross_origin`` relies on those headers. Without them, even a request from a local address may have been made by
     a foreign web page.

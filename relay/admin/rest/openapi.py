@@ -27,7 +27,7 @@ NAME_SCHEMA: Final = {"pattern": NAME_PATTERN, "maxLength": NAME_BYTES_MAX}
 BODIES: Final = (("body", "text"), ("body", "data"), ("text", "data"))
 """Pairs of mutually exclusive fields."""
 PARAMETER_CHARS_MAX: Final = 4096
-"""Fields that can be longer than this do not fit in a URL, and are not offered as query parameters."""
+"""The length limit for query parameters. A field that allows longer values is not offered as a parameter."""
 
 
 def _given(*names: str) -> Schema:

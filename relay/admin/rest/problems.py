@@ -1,8 +1,8 @@
 """Formats HTTP API errors as problem details (RFC 9457).
 
 ``detail`` is a message for people. For programs, ``type`` names the error and ``code`` is its number in the client
-protocol. ``temporary`` and ``outcome`` say whether a retry is useful and safe, and ``at`` is the JSON path of the
-invalid field.
+protocol. ``temporary`` indicates whether a retry may succeed, and ``outcome`` indicates whether the request may already
+have taken effect. ``at`` is the JSON path of the invalid field.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from relay.admin.schema.base import NAME_PATTERN, PATTERN_PATTERN
 from relay.http.message import NO_STORE, HttpError, Response
 
 ERROR: Final = "urn:relay:error:"
-"""The prefix of a protocol error's ``type``, followed by the error's name."""
+"""The start of the ``type`` field for a ``RelayError``. The error's name is appended to it."""
 CONTENT_TYPE: Final = (b"Content-Type", b"application/problem+json")
 
 STATUSES: Final[dict[type[errors.RelayError], int]] = {

@@ -12,8 +12,11 @@ from msgspec import Meta
 from relay.config.types import NAME_BYTES_MAX
 
 Permission = Literal["read", "publish", "operate", "admin"]
-"""``read`` shows everything except secrets. ``publish`` sends messages and calls procedures. ``operate`` changes
-sessions, channels and queues. ``admin`` changes the node itself and who can access it.
+"""A permission that an operation requires.
+
+``read`` allows viewing everything except secrets. ``publish`` allows sending messages and calling procedures.
+``operate`` allows changing sessions, channels and queues. ``admin`` allows changing the node itself and who can access
+it.
 """
 
 Label = Annotated[str, Meta(min_length=1, pattern=r"^(?!relay\.)")]
@@ -53,7 +56,10 @@ SAMPLES_MAX: Final = 120
 TEXT_LETTERS_MAX: Final = 1000
 BASE64_PATTERN: Final = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)?$"
 PLACE: Final = r"^$|(^|-)0*[1-9a-f][0-9a-f]*$"
-"""Matches a session cursor, which ends with a session ID's non-zero hexadecimal counter."""
+"""A regular expression for a cursor of ``session.list``.
+
+A cursor ends with the last part of a session ID, which is a non-zero hexadecimal counter.
+"""
 _BYTE: Final = "(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])"
 NETWORK: Final = rf"^({_BYTE}\.){{3}}{_BYTE}/(3[0-2]|[12]?[0-9])$"
 PATTERN_PATTERN: Final = r"^(?!(.*\.)?\*\*\.)[^\u0000-\u001f\u007f-\u009f]+$"
@@ -97,7 +103,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, for
         return self
 
     def needs(self) -> Permission | None:
-        """Return the permission that this request needs in addition to the operation's, if any."""
+        """Return the permission that this request needs in addition to the operation's permission, or None."""
         return None
 
 
@@ -148,9 +154,9 @@ class Pages:
 
     Attributes:
         rows: The reply field that holds the rows. By default they are sorted by their first field.
-        ranks: Maps a request's ``order`` to the column to sort by instead, in descending order.
-        tie: Computes the tie-breaker for rows of equal rank from their first field.
-        whole: The orders that return only a single page.
+        ranks: Maps a request's ``order`` to the column by which to sort the rows instead, in descending order.
+        tie: Converts a row's first field to a value that orders rows whose sort column is equal.
+        whole: The values of ``order`` for which the list has only one page.
     """
 
     rows: str

@@ -1,7 +1,8 @@
 """The catalog of all admin operations, which operators and back-end services use to inspect and control a node.
 
 Each operation is declared exactly once. ``relay.admin.dispatcher`` runs it, and every front end is generated from the
-declaration. This module imports neither, so documentation and clients can be generated without a node.
+declaration. This module imports neither the dispatcher nor the front ends, so documentation and clients can be
+generated without a node.
 
 ==================  ==================================================================================================
 attribute           meaning

@@ -151,7 +151,7 @@ class PurgeHistory(Request, frozen=True, kw_only=True):
 
 
 class HistoryPurged(Reply, frozen=True, kw_only=True):
-    """Confirms that the history was deleted. It restarts with a new epoch."""
+    """Confirms that the history was deleted. The channel starts a new history with a new epoch."""
 
 
 class Member(Request, frozen=True, kw_only=True):
@@ -162,7 +162,7 @@ class Member(Request, frozen=True, kw_only=True):
 
 
 class Subscribe(Member, frozen=True, kw_only=True):
-    """Request to subscribe all current and future sessions of a user, until the node stops."""
+    """Request to subscribe all current and future sessions of a user. The subscription lasts until the node stops."""
 
     role: Annotated[str, field(3, "the role shown in presence")] = ""
 

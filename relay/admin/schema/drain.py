@@ -57,7 +57,7 @@ class DrainShown(Reply, frozen=True, kw_only=True):
     ] = 0
 
     def settled(self) -> Self:
-        """Derive the state from the total, because some workers may finish draining before others."""
+        """Set the state from the number of clients left on all workers, because some workers finish before others."""
         if self.state == "open":
             return self
         return msgspec.structs.replace(self, state="draining" if self.left else "drained")

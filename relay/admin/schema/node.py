@@ -78,14 +78,14 @@ class AskFigures(Request, frozen=True, kw_only=True):
 
 
 class PathCount(Reply, frozen=True, kw_only=True):
-    """The number of messages that took the fast path, or that left it for one reason."""
+    """The number of messages that took the fast path, or that could not take it for one particular reason."""
 
     path: Annotated[str, field(1, "`fast`, or the reason; see docs/internals/fast-path.md")]
     messages: Annotated[int, field(2, "calls, replies, pushes and publications from clients", "sum")]
 
 
 class FiguresShown(FromNodes, frozen=True, kw_only=True):
-    """Time series of equal length, oldest first. Per-minute values are mean rates and peak gauges."""
+    """Time series of equal length, oldest first. For each minute, rates are averages and gauges are maxima."""
 
     step_s: Annotated[int, field(1, "seconds between values")]
     end_at_ms: Annotated[int, field(2, "the time of the last values, Unix time in ms", "most")]

@@ -37,7 +37,7 @@ class SetProxyTable(Request, frozen=True, kw_only=True):
 
 
 class AddProxyBackend(Request, frozen=True, kw_only=True):
-    """Request to add a backend to a pool. An existing backend gets the new weight and stops draining."""
+    """Request to add a backend to a pool. If it is already there, it gets the new weight and stops draining."""
 
     pool: Annotated[str, POOL]
     backend: Annotated[str, ADDRESS]

@@ -24,12 +24,12 @@ from relay.admin.schema.base import (
 from relay.config.types import SECONDS_MAX, WHOLE_MAX
 
 CODE_MIN: Final = 3000
-"""Lower close codes are reserved by the WebSocket protocol."""
+"""The lowest close code that an operator may choose. The WebSocket protocol reserves the lower codes."""
 CODE_MAX: Final = 4999
 
 
 class Sessions(Request, frozen=True, kw_only=True):
-    """Session filters. A session must match all that are set."""
+    """Session filters. A session must match every filter that is set."""
 
     session: Annotated[str, field(1, "the session with this id")] = ""
     user: Annotated[str, field(2, "sessions of this user")] = ""
@@ -151,7 +151,7 @@ class EndSessions(Sessions, frozen=True, kw_only=True):
 
 
 class RefreshSessions(Sessions, frozen=True, kw_only=True):
-    """Request to ask clients for a new token. Sessions that send none in time are closed as `expired`."""
+    """Request to make clients send a new token. If a client does not do so in time, its session ends as `expired`."""
 
     everybody: Annotated[bool, field(20, "all sessions; required if no filter is given")] = False
     within_s: Annotated[float, field(21, "time limit in seconds", ge=0, le=SECONDS_MAX)] = 60.0

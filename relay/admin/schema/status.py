@@ -12,9 +12,12 @@ from relay.admin.schema.cluster import ClusterShown, GroupSeen
 from relay.admin.schema.node import NodeProblem
 
 KEYS: Final = 1
-"""The Raft group whose membership all other groups follow."""
+"""The number of the Raft group that defines the cluster's membership. All other groups copy its list of members."""
 BEHIND_MAX: Final = 1000
-"""The replication lag, in entries, that counts as healthy. Some entries are always in flight during writes."""
+"""The largest replication lag, in log entries, that still counts as healthy.
+
+It is not zero because some entries are always in flight during writes.
+"""
 
 
 class AskStatus(Request, frozen=True, kw_only=True):
@@ -74,7 +77,10 @@ def _of_links(views: dict[str, ClusterShown]) -> Iterator[str]:
 
 
 def _of_groups(views: dict[str, ClusterShown]) -> Iterator[str]:
-    """Yield problems with Raft groups. Each node's view matters, because it counts votes by the members it knows."""
+    """Yield a description of each problem with the Raft groups.
+
+    Every node's view is checked, because each node uses its own list of members to count votes.
+    """
     groups = {node: {each.group: each for each in shown.groups} for node, shown in views.items()}
     keys = max((each[KEYS] for each in groups.values() if KEYS in each), key=lambda each: each.applied, default=None)
     numbers = {number for each in groups.values() for number in each}

@@ -1,4 +1,4 @@
-"""Schema of the ``trace`` operation, which streams the steps that messages take and the duration of each."""
+"""Schema of the ``trace`` operation, which reports each step in the processing of a message, and its duration."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from relay.admin.schema.base import NODE, ONE_OF_ALL, Operation, Reply, Request,
 
 
 class Follow(Request, frozen=True, kw_only=True):
-    """Trace filters. A message must match all that are set."""
+    """Trace filters. A message must match every filter that is set."""
 
     user: Annotated[str, field(1, "messages from or to this user")] = ""
     session: Annotated[str, field(2, "messages from or to this session")] = ""

@@ -14,7 +14,7 @@ class ListTunnels(Request, frozen=True, kw_only=True):
 
 
 class TunnelShown(Reply, frozen=True, kw_only=True):
-    """One client's tunnel; several may have the same name."""
+    """One client's tunnel. Several tunnels may have the same name."""
 
     tunnel: Annotated[str, field(1, "name of the tunnel")]
     url: Annotated[str, field(2, "public URL; if it has no host, use the node's")]
@@ -40,7 +40,7 @@ class TunnelsShown(FromNodes, frozen=True, kw_only=True):
 
 
 class OpenTunnel(Request, frozen=True, kw_only=True):
-    """Request for a client to open a tunnel. The client accepts only targets that it allows."""
+    """Request to make a client open a tunnel. The client refuses unless it has been set up to allow the target."""
 
     tunnel: Annotated[str, name(1, "name of the tunnel", True)]
     user: Annotated[str, name(2, "the client's user", True)]
