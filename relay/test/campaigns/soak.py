@@ -2,7 +2,7 @@
 
     python -m relay.test.campaigns.soak --seconds 60 [--sessions 2000] [--seed 1] [--json] [--transports all]
         [--processes 4]
-    python -m relay.test.campaigns.soak --nodes 3 --seconds 600 [--restart-seconds 60]
+    python -m relay.test.campaigns.soak --nodes 3 --seconds 600 [--restart-seconds 60] [--transports wss]
 
 Python SDK sessions connect to a real node through faulty proxies, over TCP and WebSocket or the given ``--transports``.
 Stream proxies discard up to 200 KB in each direction and then reset the connection. Datagram proxies drop, duplicate
@@ -34,9 +34,10 @@ from typing import Any, Final
 
 import attrs
 
+from relay.bench.certificates import make_certificate
 from relay.test.campaigns.helper_process import Helper
 from relay.test.campaigns.soak_clients import GROUP
-from relay.test.campaigns.transports import Way, chosen, plain_ways
+from relay.test.campaigns.transports import Way, add_wss, chosen, plain_ways
 from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster, keep_logs
 from relay.test.support.servers.node_process import NodeProcess, report, run_campaign
 
@@ -130,7 +131,7 @@ def soak(node: NodeProcess, ways: Sequence[Sequence[Way]], load: Load, meanwhile
     return _verdict(ways[0], load.seconds, found, broken, rss)
 
 
-def soak_cluster(nodes: ClusterProcesses, load: Load, restart_s: float) -> Figures:
+def soak_cluster(nodes: ClusterProcesses, ways: Sequence[Sequence[Way]], load: Load, restart_s: float) -> Figures:
     """The same of a cluster that runs. Its nodes but the first are restarted in turn, one each ``restart_s``: only a
     process that lives all the time shows whether memory is flat."""
     first, *others = processes = list(nodes.nodes.values())
@@ -153,7 +154,6 @@ def soak_cluster(nodes: ClusterProcesses, load: Load, restart_s: float) -> Figur
         return rss
 
     asyncio.run(nodes.founded(*(f"kept.{number}" for number in range(FIRST_CHANNELS))))
-    ways = [plain_ways(each) for each in processes]
     figures = soak(first, ways, attrs.evolve(load, channels=("group", "kept")), meanwhile)
     ok, errors = figures.pop("ok"), sum(each.log.count("Traceback") for each in processes)
     return figures | {
@@ -195,9 +195,17 @@ def _verdict(
     }
 
 
-def _cluster(count: int, load: Load, restart_s: float, profile: str, as_json: bool) -> int:
-    with cluster(count, cluster={"profile": profile}, **CLUSTER_CONFIG) as nodes:
-        figures = soak_cluster(nodes, load, restart_s)
+def _cluster(count: int, transports: Sequence[str], load: Load, restart_s: float, profile: str, as_json: bool) -> int:
+    ways: list[list[Way]] = []
+
+    def add_listeners(nodes: ClusterProcesses) -> None:
+        files = make_certificate(str(nodes.nodes[1].folder))  # the clients trust the first node's certificate
+        for each in nodes.nodes.values():
+            offered = *plain_ways(each), add_wss(each, *files)
+            ways.append([way for way in offered if way.name in transports])
+
+    with cluster(count, before=add_listeners, cluster={"profile": profile}, **CLUSTER_CONFIG) as nodes:
+        figures = soak_cluster(nodes, ways, load, restart_s)
         if not figures["ok"]:
             keep_logs("soak", {node: each.log for node, each in nodes.nodes.items()})
     return report(figures, as_json)
@@ -212,15 +220,16 @@ def main() -> int:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--transports", default="tcp,ws", help="some of them, with commas, or all")
     parser.add_argument("--processes", type=int, default=4, help="of sessions")
-    parser.add_argument("--nodes", type=int, default=1, help="3 or more: a cluster, over tcp and ws")
+    parser.add_argument("--nodes", type=int, default=1, help="3 or more: a cluster, over tcp, ws or wss")
     parser.add_argument("--restart-seconds", type=float, default=60, help="between two restarts in a cluster")
     parser.add_argument("--profile", choices=("lan", "wan"), default="lan", help="of a cluster; wan on a busy machine")
     options = parser.parse_args()
     load = Load(options.sessions, options.seconds, options.seed, options.processes)
     if options.nodes > 1:
-        if options.nodes < 3 or options.transports != parser.get_default("transports"):
-            parser.error("a cluster that goes on without one node has at least 3, and its balancer carries tcp and ws")
-        return _cluster(options.nodes, load, options.restart_seconds, options.profile, options.json)
+        transports = options.transports.split(",")
+        if options.nodes < 3 or not {"tcp", "ws", "wss"}.issuperset(transports):
+            parser.error("a cluster needs at least 3 nodes, and its transports are tcp, ws and wss")
+        return _cluster(options.nodes, transports, load, options.restart_seconds, options.profile, options.json)
     node = NodeProcess(CONFIG)
     ways = chosen(options.transports, node, parser)
 

@@ -54,6 +54,14 @@ def plain_ways(node: NodeProcess) -> list[Way]:
     return [Way("tcp", node.stream, "tcp://127.0.0.1:{}"), Way("ws", node.web, "ws://127.0.0.1:{}/ws")]
 
 
+def add_wss(node: NodeProcess, certificate: str, key: str) -> Way:
+    """Add a listener for WebSocket over TLS to ``node``, which has not started."""
+    port = free_port()
+    listener = {"name": "wss", "address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["websocket"]}
+    node.config["listeners"].append(listener | {"tls": {"certificate": certificate, "key": key}})
+    return Way("wss", port, "wss://127.0.0.1:{}/ws")
+
+
 def every_transport(node: NodeProcess, **limits: Any) -> dict[str, Way]:
     """Add the listeners to ``node``, which has not started; the ways to it by name."""
     secure = free_port()
