@@ -234,7 +234,7 @@ class JwtAuthenticator:
             raise BadBody(f"{config.user_claim} is missing")
         permissions = claims.get(config.permissions_claim)
         grant = Grant(
-            user=converted(user, str | int, config.user_claim),
+            user=user if isinstance(user, str) else converted(user, str | int, config.user_claim),
             realm=_claim(claims, config.realm_claim, str, ""),
             device=_claim(claims, "device", str, ""),
             permissions=None if permissions is None else converted(permissions, Permit, config.permissions_claim),
