@@ -13,7 +13,7 @@ from relay.http.head import CHUNKED
 from relay.http.message import HttpError
 
 HELD_BYTES_MAX: Final = 65_536
-"""The connection stops reading while more than this is buffered."""
+"""The connection stops reading while more than this many bytes of a body are buffered."""
 
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
@@ -60,7 +60,10 @@ class RequestBody:
     # --- for the connection -----------------------------------------------------------------------------------------
 
     def feed(self, data: bytes) -> bytes:
-        """Buffer received bytes and return any that follow the body. Call ``wake`` to notify the handler."""
+        """Buffer the bytes of ``data`` that belong to the body, and return the remaining bytes.
+
+        Call ``wake`` afterwards to notify the handler.
+        """
         try:
             piece, rest = self._framing.take(data)
         except BadFraming as error:
@@ -77,7 +80,10 @@ class RequestBody:
         return rest
 
     def skippable(self) -> bool:
-        """Return whether the unread rest of the body is worth discarding, so that the connection can be reused."""
+        """Return whether to read and discard the rest of the body, instead of closing the connection.
+
+        This keeps the connection reusable, but is only worthwhile for a small body.
+        """
         return self.failure is None and not self.expected and self.bytes_max <= HELD_BYTES_MAX
 
     def skip(self, data: bytes) -> bytes:

@@ -3,18 +3,20 @@
 Anonymous sessions, ``/metrics`` and other local-only features rely on ``ClientAddressResolver``. A client is local only
 if all of these conditions hold:
 
-- The connection is from a loopback address or a Unix socket, and no PROXY header names another client.
-- Host is ``localhost`` or a loopback address, which prevents DNS rebinding.
+- The connection is from a loopback address or a Unix socket, and no PROXY protocol header names another client.
+- The Host header is ``localhost`` or a loopback address. This condition prevents DNS rebinding attacks.
 - None of the ``PROXY_HEADERS`` is present.
-- Origin is the node's own, or is a local origin that the listener allows. Without Origin, nothing else suggests that a
-  page of another origin caused the request, for example through an image.
+- If there is an Origin header, it names the node itself or a local origin that the listener allows.
+- If there is no Origin header, the other headers do not suggest that a page from another origin caused the request, for
+  example by loading an image.
 
-A local proxy that passes on neither the client's Host nor one of those headers, like nginx by default, cannot be
-detected. ``docs/deployment/load-balancers.md`` shows how to configure such a proxy.
+A proxy on the same host can be detected only if it forwards the client's Host header or adds one of the
+``PROXY_HEADERS``. By default, nginx does neither, so all of its clients would appear to be local.
+``docs/deployment/load-balancers.md`` shows how to configure such a proxy.
 
 A client's address is that of its connection, unless the connection comes from a trusted proxy (``Proxies``). In that
-case, the forwarding header is read from right to left, up to the first address that is not a trusted proxy. Anything
-further left was supplied by the client, and is ignored.
+case, the addresses in the forwarding header (such as X-Forwarded-For) are read from right to left. The first one that
+is not a trusted proxy is the client's. Anything further left was supplied by the client, and is ignored.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ class ClientAddressResolver:
         Args:
             address: The connection's peer address, or "" for a Unix socket.
             headers: The request headers.
-            local: False if a PROXY header showed that the client is remote, whatever its address.
+            local: Pass False if a PROXY protocol header has already shown that the client is remote.
         """
         local = local and on_this_machine(address, headers, self._pages)
         return ClientAddress(self._forwarded_client(address, headers) if self.trusts(address) else address, local)
@@ -136,7 +138,10 @@ def _is_own(origin: str, host: str, pages: Iterable[str]) -> bool:
 
 
 def _address(word: str) -> str | None:
-    """Extract the IP from ``192.0.2.7``, ``192.0.2.7:4711``, ``2001:db8::1`` or ``[2001:db8::1]:4711``, or None."""
+    """Extract the IP address from one entry of a forwarding header. Return None if it is invalid.
+
+    The accepted forms are ``192.0.2.7``, ``192.0.2.7:4711``, ``2001:db8::1`` and ``[2001:db8::1]:4711``.
+    """
     text = word.strip(" \t")
     if text.startswith("["):
         text = text[1:].partition("]")[0]
@@ -157,7 +162,7 @@ def _forwarded(element: str) -> str | None:
     """Extract the IP from a ``Forwarded`` element (RFC 7239 section 4), such as ``for="[2001:db8::1]:4711"``.
 
     The caller splits the header at every comma, even inside quotes. That is safe because addresses contain no commas.
-    It also stops a client from hiding a proxy's element behind an unclosed quote.
+    If quotes were honored, a client could send an unclosed quote to hide the element that the proxy appends.
     """
     found = [value for name, _, value in (pair.partition("=") for pair in element.split(";")) if _is_for(name)]
     return _address(found[0].strip(" \t").strip('"')) if len(found) == 1 else None

@@ -8,9 +8,9 @@ full. Responses therefore never need to be queued or reordered::
       ▼                    ▼
     closed ◀──────────── ending
 
-A rejected client may still be sending. In that case the server closes only its own half, and discards input for a while
-(a lingering close). Closing a socket with unread input would make the kernel send a reset, and the client could lose
-the error response.
+A client may still be sending when its request is rejected. Closing a socket that has unread input makes the kernel send
+a reset, and the client could then lose the error response. To avoid that, the server closes only its sending side, and
+discards further input for a while. This is known as a lingering close.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ HEAD_END: Final = b"\r\n\r\n"
 AHEAD_BYTES_MAX: Final = 65_536
 """Reading pauses when more than this many bytes of pipelined requests are buffered."""
 TURN_REQUESTS_MAX: Final = 16
-"""Yield to the reactor after serving this many pipelined requests."""
+"""The number of pipelined requests to serve before yielding to the reactor."""
 LINGER_BYTES_MAX: Final = 1_048_576
 """The amount of input to discard from a rejected client before aborting its connection."""
 
@@ -85,7 +85,7 @@ class HttpFactory:
     Args:
         clock: The reactor.
         wheel: The timer wheel for all timeouts.
-        options: The listener's options. The attribute may be replaced at any time.
+        options: The listener's options. The ``options`` attribute may be replaced at any time.
         refused: Called for each malformed request.
     """
 
@@ -136,8 +136,8 @@ class HttpFactory:
 class HttpConnection(TimerEntry):
     """Parses and serves the requests on one HTTP/1.1 connection.
 
-    ``exchange`` is the request in progress. The connection has a single timer, which ``watch`` sets for the current
-    phase.
+    ``exchange`` is the request in progress. The connection has a single timer, which ``watch`` sets to the timeout for
+    whatever the connection is currently waiting for.
     """
 
     __slots__ = (
@@ -179,7 +179,7 @@ class HttpConnection(TimerEntry):
 
     @property
     def gone(self) -> bool:
-        """Whether the connection has been lost or handed over."""
+        """Whether the connection has been lost, or handed over to another protocol."""
         return self._transport is None
 
     def finished(self, keep: bool) -> None:
@@ -367,7 +367,7 @@ class HttpConnection(TimerEntry):
         self.watch()
 
     def dataReceived(self, data: bytes) -> None:
-        """Feed the current request body or buffer further requests. Input is discarded while closing."""
+        """Pass data to the current request's body, or buffer it as later requests. Discard it if closing."""
         exchange = self.exchange
         body = None if exchange is None else exchange.body
         if self._ending or (body is not None and body.failure is not None):

@@ -1,8 +1,10 @@
 """Runs the handler for one HTTP request and writes its response.
 
-    handling ──the handler returns──▶ responding ──all is written──▶ finished
-      │ body_s, answer_s                │ the client stops reading, or the body fails
-      ▼ 408, 503                        ▼ aborted, so the client can tell that the response is incomplete
+In the diagram, ``body_s`` and ``answer_s`` are the route's timeouts for receiving the body and for the handler.
+
+handling ──the handler returns──▶ responding ──all is written──▶ finished
+  │ body_s, answer_s                │ the client stops reading, or the body fails
+  ▼ 408, 503                        ▼ aborted, so the client can tell that the response is incomplete
 """
 
 from __future__ import annotations
@@ -195,7 +197,7 @@ class HttpExchange:
         work.addCallbacks(lambda _: connection.finished(keep), broken)
 
     def _hand_over(self, response: Response) -> None:
-        """Write the response headers, if any, and transfer the connection to the tunnel."""
+        """Write the response headers, if any, and hand the connection over to ``response.tunnel``."""
         assert response.tunnel is not None
         if response.status != TAKEN_OVER:
             self._connection.write(head_of(response.status, response.headers, b""))

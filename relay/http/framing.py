@@ -1,6 +1,6 @@
 """Delimits HTTP bodies by Content-Length or chunked encoding (RFC 9112 sections 6 and 7).
 
-This module performs no I/O. The server uses it for requests, and the reverse proxy for responses.
+This module performs no I/O. The server uses it for requests, and the reverse proxy uses it for responses.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import re
 from typing import Final, Protocol
 
 LINE_BYTES_MAX: Final = 256
-"""The maximum length of a chunk-size line, including extensions, which are ignored."""
+"""The maximum length of a chunk-size line, including any chunk extensions."""
 EXTENSION_BYTES_MAX: Final = 16_384
 """The maximum total size of one body's chunk extensions and trailers."""
 
@@ -52,7 +52,7 @@ class ContentLengthFraming:
 
 
 class ChunkedFraming:
-    """Decodes a chunked body. Extensions and trailers are discarded, so a trailer cannot pose as a header."""
+    """Decodes a chunked body. Extensions and trailers are discarded, so a trailer cannot be mistaken for a header."""
 
     __slots__ = ("_kept", "_left", "_other", "_state", "done")
 

@@ -1,17 +1,18 @@
 """Parses and validates the head of an HTTP request: its request line and headers.
 
-httptools (llhttp) rejects bare LFs, folded lines, control characters, duplicate lengths, a length combined with chunked
-encoding, and invalid numbers. This module handles the rest:
+httptools (llhttp) rejects line endings without CR, folded lines, control characters, duplicate Content-Length headers,
+Content-Length combined with chunked encoding, and invalid numbers. This module applies the remaining rules:
 
 - The version must be 1.0 or 1.1.
-- ``Host`` must be a name or address, and occur exactly once (at most once in 1.0). The host of an absolute-form target
-  overrides it.
+- ``Host`` must be a name or an address. It must occur exactly once, but is optional in HTTP/1.0. If the request target
+  is an absolute URL, the host in that URL overrides the header.
 - ``Transfer-Encoding`` must be exactly ``chunked``, and requires 1.1 (RFC 9112 section 6.1).
 - The target ``*`` is only for OPTIONS, ``host:port`` is only for CONNECT, and fragments are not allowed.
 - Trailing whitespace is stripped from header values.
 
-Each head gets a new parser (0.8 us), which never sees a body. Part of one request therefore cannot be read as part of
-another (llhttp ends a request at ``Upgrade`` even if it has a body), and trailers cannot be mistaken for headers.
+A new parser is created for each head, which takes 0.8 us, and that parser never sees a body. The reason is that llhttp
+considers a request with an ``Upgrade`` header to be complete even if it has a body, and would parse the body as the
+next request. It also means that trailers cannot be mistaken for headers.
 """
 
 from __future__ import annotations
@@ -153,7 +154,7 @@ def _is_authority(text: bytes) -> bool:
 
 
 def _other_form(method: str, target: bytes, headers: Headers) -> bytes:
-    """Validate a request target that is not a plain path (origin-form, RFC 9112 section 3.2).
+    """Validate a request target that is something other than a path (RFC 9112 section 3.2).
 
     An absolute URL is reduced to its path and query, and its host replaces the Host header.
     """

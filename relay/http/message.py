@@ -27,7 +27,10 @@ JSON: Final = (b"Content-Type", b"application/json")
 NO_STORE: Final = (b"Cache-Control", b"no-store")
 
 TAKEN_OVER: Final = 0
-"""A pseudo-status for a response whose ``tunnel`` writes the status line and headers itself."""
+"""A special value for ``Response.status``, which tells the server not to write a status line or headers.
+
+The response's ``tunnel`` callback takes over the connection and writes them itself.
+"""
 
 
 class RouteLimits(msgspec.Struct, frozen=True):
@@ -73,14 +76,18 @@ class HttpError(Exception):
 
 
 Tunnel = Callable[[Any, bytes, Callable[[], None]], None]
-"""Takes over a connection. It receives the transport, the bytes already read, and a callback to call on close."""
+"""A function that takes over a connection from the HTTP server, as for a WebSocket upgrade.
+
+It receives the transport, any bytes that have already been read, and a function to call when the connection closes.
+"""
 
 
 class Response(msgspec.Struct):
     """An HTTP response.
 
     Attributes:
-        body: Bytes, or an async generator that is advanced only as fast as the client reads, and closed at the end.
+        body: Either bytes or an async generator. A generator is advanced only as fast as the client reads, and is
+            closed when the response ends.
         length: The length of a streamed body. If None, the body is sent with chunked encoding.
         beat: An interval in seconds, and the keep-alive bytes to send at that interval while streaming.
         tunnel: Takes over the connection after a status of 101, 2xx or ``TAKEN_OVER``.
@@ -101,7 +108,8 @@ class HeadCache:
     the same.
 
     Attributes:
-        who: The cached authentication result, together with the state that it was derived from.
+        who: A pair of the API key configuration and the caller that was authenticated with it. The cached caller is
+            valid only while that configuration is current.
     """
 
     __slots__ = ("caller", "coding", "headers", "media_type", "options", "rest", "route", "who")
@@ -125,7 +133,7 @@ class Request:
     Attributes:
         path: The path as it was sent, without percent-decoding.
         rest: The decoded part of the path that matched the route's ``*``.
-        body: For use by the connection.
+        body: The ``RequestBody``, which the connection sets. Handlers should call ``read`` instead of using it.
         known: The connection's ``HeadCache``.
     """
 
@@ -200,7 +208,7 @@ class Request:
         return _decompressed(await body.read(), body.bytes_max)
 
     async def value(self, kind: type[T]) -> T:
-        """Decode the body as JSON of type ``kind``. If a value is invalid, raise an ``HttpError`` that says which."""
+        """Decode the body as JSON of type ``kind``. Raise an ``HttpError`` that names any invalid value."""
         data = await self.read()
         try:
             return msgspec.json.decode(data, type=kind)

@@ -1,8 +1,8 @@
 """Checks the Origin header to decide whether a web page may open a WebSocket (RFC 6454, RFC 6455 section 10.2).
 
-Browsers send the page's origin. Other clients send none, and are allowed. By default, the origin's host and port must
-match the Host header. The scheme's default port is ignored on both sides, so the check also works through proxies. An
-allowlist adds other origins, and the node's own pages can always connect.
+Browsers send the page's origin. Other clients send no Origin header, and are always allowed. By default, the origin's
+host and port must match the Host header. The scheme's default port (80 or 443) is ignored in both headers, so the check
+also works through proxies. An allowlist adds other origins, and the node's own pages can always connect.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ def same_host(origin: str, host: str) -> bool:
 def names_this_machine(host: str) -> bool:
     """Return whether a Host header is ``localhost`` or a loopback address.
 
-    Other names do not count, because any site can make its own name resolve to 127.0.0.1 (DNS rebinding). Origin and
-    Host then match, but both contain that site's name. 0.0.0.0 and :: do count, because they reach the local host on
-    most systems.
+    Other names are not accepted, even if they resolve to this host. Any site can make its own name resolve to 127.0.0.1
+    (DNS rebinding), and its pages would then pass the check that Origin matches Host. The addresses 0.0.0.0 and :: are
+    accepted, because on most systems they reach the local host.
     """
     name = host.lower().strip()
     name = name[1:].partition("]")[0] if name.startswith("[") else name.partition(":")[0]
@@ -62,7 +62,8 @@ def is_cross_origin(fetch_site: bytes | None, referer: bytes, host: bytes) -> bo
     """Return whether the request came from a page of another origin, judging by Sec-Fetch-Site or Referer.
 
     These headers are needed because browsers send no Origin for images, scripts, links and GET forms. The
-    Sec-Fetch-Site value "same-site" also covers pages on other ports of localhost.
+    Sec-Fetch-Site value "same-site" counts as cross-origin, because a page on another port of localhost also gets that
+    value.
     """
     if fetch_site not in (None, b"same-origin", b"none"):
         return True
@@ -73,6 +74,6 @@ def is_cross_origin(fetch_site: bytes | None, referer: bytes, host: bytes) -> bo
 def gets_fetch_site(host: bytes) -> bool:
     """Return whether browsers send Sec-Fetch-Site to ``host`` without TLS (W3C Secure Contexts, section 3.1).
 
-    They do for localhost and loopback addresses, but not for 0.0.0.0.
+    Browsers send it for localhost and loopback addresses, but not for 0.0.0.0.
     """
     return _TRUSTWORTHY.fullmatch(host) is not None

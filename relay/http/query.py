@@ -1,4 +1,4 @@
-"""Separates a request's own query parameters from those that something else added to its URL."""
+"""Filters a URL's query parameters, ignoring unrelated ones but rejecting likely misspellings of known ones."""
 
 from __future__ import annotations
 
@@ -10,15 +10,19 @@ from typing import Final
 from relay.http.message import HttpError
 
 SIMILARITY_MIN: Final = 0.75
-"""How similar a name must be to a known one to count as a misspelling. ``chanel`` does, and ``time`` does not."""
+"""How similar an unknown name must be to a known name to count as a misspelling of it.
+
+For example, ``chanel`` counts as a misspelling, but ``time`` does not.
+"""
 NAME_CHARACTERS_MAX: Final = 40
-"""Longer names are not compared with the known ones, which bounds the cost of a request."""
+"""The maximum length of a name that is checked for misspellings. This limits the CPU cost of a request."""
 
 
 def known_parameters(pairs: Iterable[tuple[str, str]], known: Collection[str]) -> list[tuple[str, str]]:
     """Return the ``known`` parameters, ignoring those that libraries, caches and links add, such as ``_=1700``.
 
-    Raises ``HttpError`` for a name that resembles a known one, because ignoring a misspelling would hide it.
+    Raises ``HttpError`` if an unknown name resembles a known one. It is probably a misspelling, which the caller would
+    not notice if it were ignored.
     """
     found = []
     for name, value in pairs:

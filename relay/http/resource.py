@@ -26,11 +26,14 @@ from relay.http.site import Route, RouteFinder
 log = Logger(namespace="relay.protocols.http")
 
 STALL_S: Final = 60.0
-"""How long a client may leave the send buffer full. ``twisted.web`` has no timeout while it sends a response."""
+"""How long the send buffer may stay full before the connection is aborted.
+
+This is needed because ``twisted.web`` has no timeout of its own while it sends a response.
+"""
 
 
 class RouteResource(Resource):
-    """Answers every path below its own with the matching route.
+    """A resource that passes each request for a path beneath it to the matching route.
 
     Routes see paths relative to the resource, so it works under any prefix. Routes that take over the connection, such
     as WebSocket upgrades, are not supported.

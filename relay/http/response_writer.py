@@ -26,7 +26,7 @@ log = Logger(namespace="relay.protocols.http")
 PIECE_BYTES_MAX: Final = 65_536
 """Larger bodies are written in pieces of this size, so that a slow client's progress can be observed."""
 TURN_BYTES_MAX: Final = 1_048_576
-"""Yield to the reactor after writing this many bytes, however fast the client reads."""
+"""The number of bytes to write before yielding to the reactor, even if the client could accept more."""
 
 REASONS: Final = {int(each): each.phrase.encode() for each in HTTPStatus}
 LAST_CHUNK: Final = b"0\r\n\r\n"
@@ -85,7 +85,7 @@ def _lines(status: int, headers: tuple[tuple[bytes, bytes], ...], connection: by
 
 
 def without_body(status: int) -> bool:
-    """Return whether a status forbids a body and a length (RFC 9110 sections 15.2, 15.3.5 and 15.4.5)."""
+    """Return whether a response with this status has no body or length (RFC 9110 sections 15.2, 15.3.5 and 15.4.5)."""
     return status < 200 or status == 204 or status == 304
 
 
@@ -109,13 +109,16 @@ class ResponseWriter:
         self.blocked = False
 
     def forget(self) -> None:
-        """Stop calling back, because the connection is closed."""
+        """Stop calling ``on_change``, because the connection is closed."""
         self._on_change = _nobody
 
     async def send(
         self, write: Callable[[bytes], object], source: AsyncGenerator[bytes, None], length: int | None, chunked: bool
     ) -> None:
-        """Write everything that ``source`` yields. Propagates its exceptions, and raises ``WrongLength``."""
+        """Write everything that ``source`` yields.
+
+        Exceptions from ``source`` propagate. Raises ``WrongLength`` if the total size differs from ``length``.
+        """
         left = length
         turn = TURN_BYTES_MAX
         async with aclosing(source) as pieces:
@@ -166,7 +169,7 @@ class ResponseWriter:
         self._resume()
 
     def stopProducing(self) -> None:
-        """Do nothing. The connection handles its own loss."""
+        """Do nothing. The connection's ``connectionLost`` does the cleanup."""
 
 
 def chunk(data: bytes) -> bytes:

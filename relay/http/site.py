@@ -1,8 +1,8 @@
 """Routes HTTP requests to handlers by path and method.
 
-A route's path is either exact or ends with ``/*``. The latter matches everything below it, and the handler finds the
-decoded remainder in ``request.rest``. The longest matching path wins. GET routes also serve HEAD. OPTIONS lists the
-allowed methods, and load balancers use it as a health check.
+A route's path is either exact or ends with ``/*``. A path that ends with ``/*`` matches every path with that prefix,
+and the handler finds the decoded remainder in ``request.rest``. The longest matching path wins. GET routes also serve
+HEAD. An OPTIONS request is answered with the list of allowed methods. Some load balancers use it as a health check.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ def plain(refused: HttpError) -> Response:
 
 
 class Route(msgspec.Struct, frozen=True):
-    """A handler with its method ("" for any) and path. ``refusal`` renders an ``HttpError`` as a response."""
+    """Associates a handler with a method and a path.
+
+    A ``method`` of "" matches any method. ``refusal`` renders an ``HttpError`` as a response.
+    """
 
     method: str
     path: str

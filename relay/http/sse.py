@@ -1,4 +1,4 @@
-"""Server-sent events responses (https://html.spec.whatwg.org/multipage/server-sent-events.html).
+"""Builds responses that stream server-sent events (https://html.spec.whatwg.org/multipage/server-sent-events.html).
 
 A comment line is sent periodically, so that proxies keep the connection open and the node detects lost clients.
 """

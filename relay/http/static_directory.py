@@ -20,7 +20,10 @@ from relay.http.static_memory import has
 
 INDEX: Final = "index.html"
 TYPES: Final = {".js": "text/javascript", ".mjs": "text/javascript", ".wasm": "application/wasm"}
-"""Content types that browsers are strict about, and on which system MIME tables disagree."""
+"""Fixed content types for some file extensions.
+
+Browsers require the exact type for these files, and the system's MIME table may have a different one.
+"""
 
 
 def routes(folder: str) -> list[Route]:

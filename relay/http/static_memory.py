@@ -9,7 +9,10 @@ from relay.http.message import Handler, Headers, Request, Response
 
 
 def has(request: Request, tag: bytes) -> bool:
-    """Return whether If-None-Match matches the quoted entity ``tag``, using weak comparison."""
+    """Return whether the request's If-None-Match header matches ``tag``, which is a quoted ETag.
+
+    The comparison is weak: a ``W/`` prefix is ignored.
+    """
     known = request.all(b"if-none-match")
     if not known:
         return False

@@ -3,11 +3,13 @@
     receiver ──write──▶ waiting ──(as the client's windows allow)──▶ DATA frames, then trailers
     receiver ◀──dataReceived── DATA frames
 
-The registered producer is paused while more than ``bufferSize`` bytes are waiting. After ``pauseProducing``, incoming
-data is buffered and its window space is not returned to the client.
+The ``receiver`` is the ``IProtocol`` that handles the call. Its ``readConnectionLost`` method is called when the client
+has sent everything. Its ``connectionLost`` method is called when the call ends, unless the receiver ended the call
+itself with ``finish``.
 
-The ``receiver`` is an ``IProtocol``. It gets ``readConnectionLost`` when the client has sent everything, and
-``connectionLost`` when the call ends, unless it ended the call itself with ``finish``.
+Output is buffered in ``waiting`` until the client's flow-control windows allow it to be sent. The registered producer
+is paused while more than ``bufferSize`` bytes are buffered. After ``pauseProducing``, incoming data is buffered too,
+and the client is not granted any more flow-control window for this call.
 """
 
 from __future__ import annotations
@@ -65,16 +67,19 @@ class GrpcCall(TimerEntry):
         self.moved = True
         """Whether the client has accepted any data since the last periodic check."""
         self.lasting = False
-        """Whether the call is a long-lived session, exempt from the stall check and the limit on request data. Its
-        receiver enforces its own limits, and its ``heard`` method is called when the client answers a ping.
+        """Whether the call is a long-lived client session.
+
+        Such a call is not cancelled when it stalls, and its request data does not count against the connection's limit.
+        Instead, its receiver enforces its own limits. The receiver's ``heard`` method is called when the client answers
+        a ping.
         """
         self.ending: Trailers | None = None
-        """The trailers, once they are known. If they are empty, the response ends without any."""
+        """The trailers to send, or None until they are known. An empty list ends the response without trailers."""
         self.over = False
         self.ended = False
         """Whether the client has finished sending."""
         self.unread = 0
-        """The number of received bytes whose window space has not been returned."""
+        """The number of received bytes that have not yet been added back to the client's flow-control window."""
         self.bufferSize = BUFFER_BYTES
         self.timeout_s: float | None = None
         """The client's deadline, from ``grpc-timeout``."""
@@ -120,7 +125,7 @@ class GrpcCall(TimerEntry):
             self._connection.reset(self, ErrorCodes.CANCEL)
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
-        """Register a producer to pause while the client is not keeping up."""
+        """Register a producer, which will be paused whenever the client does not keep up."""
         self._producer = producer
 
     def within(self, seconds: float | None) -> None:

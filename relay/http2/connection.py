@@ -3,9 +3,10 @@
     dataReceived ─▶ h2 ─▶ events ─▶ GrpcCall ─▶ receiver        all resulting output is sent in one write
     GrpcCall.write ─▶ pump ─▶ h2                                as far as the windows and the transport allow
 
-It adds limits that h2 lacks. Pings, settings, window updates and reset requests cost the server work but achieve
-nothing, so they are counted. If a client sends too many of them with no response or data in between, the connection is
-closed. Reading pauses while the transport is blocked, so that the replies to such frames cannot accumulate.
+This module adds limits that h2 lacks. A client can waste the server's time with pings, settings, window updates and
+stream resets, so these frames are counted. If a client sends too many of them in proportion to the responses and data
+that it receives, the connection is closed. Reading pauses while the transport is blocked, so that the replies to such
+frames cannot accumulate.
 """
 
 from __future__ import annotations
@@ -46,12 +47,15 @@ PING: Final = b"sessions"
 BODIES_BYTES_MAX: Final = 8_388_608
 """The limit on the bytes buffered for a connection's incomplete requests.
 
-Each request's initial flow-control window is not counted. Requests are buffered before authentication, so without this
-limit a client could make the node hold a maximum-size request for every call.
+Data that fits in a request's initial flow-control window does not count. Requests are buffered before authentication,
+so without this limit a client could make the node hold a maximum-size request for every call.
 """
 
 Answering = Callable[[GrpcCall], Any]
-"""Returns the ``IProtocol`` for a call, or raises ``status.GrpcError``. Any, because mypy lacks zope interfaces."""
+"""A function that returns the ``IProtocol`` for a call, or raises ``status.GrpcError``.
+
+Its return type is ``Any`` because mypy does not understand zope interfaces.
+"""
 
 
 @implementer(IProtocol)
@@ -81,7 +85,7 @@ class Http2Connection(TimerEntry):
         self._calls: dict[int, GrpcCall] = {}
         self._unread = 0
         self._bodies: dict[GrpcCall, int] = {}
-        """The window granted to each request beyond its initial one, oldest first."""
+        """For each incomplete request, oldest first, the number of bytes it may send beyond its initial window."""
         self._freed = False
         self._busy = self._closing = self._leaving = False
         self._idle_checks = 0
@@ -93,7 +97,7 @@ class Http2Connection(TimerEntry):
     # --- for calls ------------------------------------------------------------------------------------------------
 
     def pump(self, call: GrpcCall) -> None:
-        """Send as much of the call's output as flow control allows. Send the trailers after the last of it."""
+        """Send as much of the call's output as flow control allows. Once all of it is sent, send the trailers."""
         if not self._closing:
             self._flow.send(call)
             self._flush()
@@ -132,7 +136,11 @@ class Http2Connection(TimerEntry):
     # --- inside ---------------------------------------------------------------------------------------------------
 
     def _reset_stream(self, number: int, code: int) -> None:
-        """Reset a stream, unless a frame later in the batch that is being handled has already closed it."""
+        """Reset a stream, unless it is already closed.
+
+        h2 processes incoming frames in batches, so a frame that has not been handled here yet may have closed the
+        stream.
+        """
         with suppress(StreamClosedError):
             self._h2.reset_stream(number, code)
 
@@ -179,8 +187,9 @@ class Http2Connection(TimerEntry):
     def _take(self, found: list[events.Event]) -> None:
         """Handle a batch of h2 events, starting with the stream resets.
 
-        Resets come first because h2 has already applied the whole batch. It treats a reset stream as closed even while
-        that stream's earlier events are being handled.
+        By the time it returns the events, h2 has already processed all the frames in the batch. It therefore rejects
+        any output on a stream that was reset, even in response to an event that came before the reset. Handling the
+        resets first avoids producing such output.
         """
         ended: set[int] = set()
         reset: list[GrpcCall] = []
@@ -409,7 +418,8 @@ def _nothing() -> None:
 def _has_room(bodies: dict[GrpcCall, int], call: GrpcCall, size: int) -> bool:
     """Reserve ``size`` more bytes for a request, and return False if that would exceed the limit.
 
-    The oldest request may always exceed the limit. Otherwise all requests could wait for each other forever.
+    The oldest request is exempt from the limit. Otherwise, incomplete requests could use up the whole limit, and none
+    of them could ever finish.
     """
     before = bodies.setdefault(call, 0)
     if next(iter(bodies)) is not call and sum(bodies.values()) + size > BODIES_BYTES_MAX:

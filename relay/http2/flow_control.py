@@ -1,7 +1,7 @@
 """Sends the output of gRPC calls within HTTP/2's flow-control limits.
 
-Each call sends as much data as both its stream window and the connection window allow. Its trailers follow the last of
-the data. A call that cannot send everything waits until a window grows or the transport becomes writable.
+Each call sends as much data as both its stream window and the connection window allow. Its trailers are sent after all
+of its data. A call that cannot send everything waits until a window grows or the transport becomes writable.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from zope.interface import implementer
 from relay.http2.call import HEAD, GrpcCall
 
 USEFUL: Final = 10
-"""Each useful frame allows the client this many overhead frames, such as pings and window updates."""
+"""How many overhead frames, such as pings and window updates, a client may send for each useful frame.
+
+A useful frame is one with which the server sends response data or completes a response.
+"""
 
 
 @implementer(IPushProducer)
@@ -44,7 +47,7 @@ class SendScheduler:
         self.idle_frames = 0
 
     def send(self, call: GrpcCall) -> None:
-        """Send as much of the call's output as flow control allows. Send the trailers after the last of it."""
+        """Send as much of the call's output as flow control allows. Once all of it is sent, send the trailers."""
         engine, number, waiting, ending = self._engine, call.number, call.waiting, call.ending
         if self.blocked:
             self.waiting[call] = None

@@ -26,7 +26,10 @@ HEADER_BYTES: Final = 9
 HEADS_MAX: Final = 64
 """The maximum number of cached header blocks per connection."""
 WINDOW_BYTES: Final = 65_535
-"""Each call's window. The connection's window is the sum of all, so that one unread call cannot block the others."""
+"""The flow-control window of each call.
+
+The connection's window is as large as those of all calls together, so one paused call cannot block the others.
+"""
 
 
 class Http2Options(msgspec.Struct, frozen=True):
@@ -69,9 +72,10 @@ class FrameSizeGuard:
 class CachingHeaderDecoder(Decoder):
     """An HPACK decoder that caches header blocks, so that a repeated block is not decoded and validated again.
 
-    That work would take 20% of the time of a call, and clients send the same block for every call to a method. Once all
-    of a block's headers are in the connection's HPACK table, the block has one byte per header. It then decodes to the
-    same headers until the table changes.
+    Decoding and validation would take 20% of the time of a call, and clients send the same block for every call to a
+    method. HPACK keeps a table of the headers that a connection has used. Once all of a block's headers are in that
+    table, the block consists only of one-byte references to them. Such a block always decodes to the same headers until
+    the table changes, so it can be cached.
     """
 
     def __init__(self, config: H2Configuration, bytes_max: int) -> None:
@@ -125,9 +129,10 @@ def _receive_goaway(frame: GoAwayFrame) -> tuple[list[Any], list[Any]]:
 
 
 def start(engine: H2Connection) -> None:
-    """Send the settings, and leave it to the caller to enforce the advertised number of concurrent streams.
+    """Send the server's settings, and turn off h2's enforcement of the limit on concurrent streams.
 
-    h2 would close the connection because of one stream too many, which a client may open before the settings arrive.
+    A client may exceed the limit before it receives the settings, and h2 would respond by closing the whole connection.
+    The caller must enforce the limit itself.
     """
     engine.initiate_connection()
     engine.local_settings._settings[SettingCodes.MAX_CONCURRENT_STREAMS] = deque([2**31])

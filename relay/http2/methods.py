@@ -33,7 +33,7 @@ Answer = Callable[[Request, bytes], Coroutine[Any, Any, bytes]]
 Answers = Callable[[Request, bytes], AsyncGenerator[bytes, None]]
 
 ANONYMOUS_BYTES_MAX: Final = 65_536
-"""How much of a request is buffered for a caller that has not been authenticated."""
+"""The number of request bytes that may be buffered before the caller has to be authenticated."""
 Admit = Callable[[Request], Coroutine[Any, Any, object]]
 
 
@@ -101,8 +101,8 @@ class UnaryMethod(MessageReceiver):
     """A method with one request message and one response: ``await function(request, message)``.
 
     Args:
-        admit: Checks the caller's credentials, and raises to reject the call. It is called only for requests larger
-            than ``ANONYMOUS_BYTES_MAX``, before the rest is read. ``function`` must therefore check the
+        admit: Checks the caller's credentials, and raises an exception to reject the call. It is called only for
+            requests larger than ``ANONYMOUS_BYTES_MAX``, before the rest is read. ``function`` must therefore check the
             credentials too.
     """
 
@@ -123,7 +123,7 @@ class UnaryMethod(MessageReceiver):
         self._message = data
 
     def dataReceived(self, data: bytes) -> None:
-        """Buffer ``data``, and check the caller if the request turns out to be large."""
+        """Buffer ``data``, and authenticate the caller if the request turns out to be large."""
         super().dataReceived(data)
         self._received += len(data)
         if self._received > ANONYMOUS_BYTES_MAX and self._admit is not None and not self.call.over:

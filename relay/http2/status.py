@@ -38,8 +38,9 @@ OF_HTTP: Final[dict[int, int]] = {
     HTTPStatus.BAD_GATEWAY: ABORTED, HTTPStatus.SERVICE_UNAVAILABLE: UNAVAILABLE,
     HTTPStatus.GATEWAY_TIMEOUT: DEADLINE_EXCEEDED,
 }  # fmt: skip
-"""The gRPC equivalent of each HTTP API status. Clients may retry UNAVAILABLE automatically, so it must mean that the
-operation was not performed.
+"""Maps each HTTP API status to the equivalent gRPC status.
+
+Clients may retry automatically after UNAVAILABLE, so it must be used only if the operation was not performed.
 """
 
 
