@@ -61,7 +61,7 @@ class AddressCounter:
 
 
 class NetworkFilter:
-    """Admits addresses that are in an ``allow`` network and in no ``deny`` network.
+    """Admits an address if it is in one of the ``allow`` networks and not in any of the ``deny`` networks.
 
     An empty ``allow`` list allows every network. Results are cached for up to 4096 addresses.
     """
@@ -74,7 +74,7 @@ class NetworkFilter:
         self._known: dict[str, bool] = {}
 
     def admits(self, address: str) -> bool:
-        """Return whether ``address`` may connect. A Unix socket ('') always may."""
+        """Return whether ``address`` may connect. The address '' means a Unix socket, which is always allowed."""
         if not address or not (self._allow or self._deny):
             return True
         known = self._known.get(address)

@@ -3,8 +3,9 @@
     a synchronous step               ──▶ spent(label, seconds)
     a suspended hook that is awaited ──▶ begin ─▶ end     logged once it exceeds ``slow_s``, and again when it ends
 
-The warning gives the label, the total time, and the time for which the call blocked the reactor before it first
-suspended. One timer watches all suspended calls. A background call that merely waits does not count as slow.
+A call is suspended while it waits for an asynchronous result. The warning about a slow call gives the call's label, the
+total time, and the time for which the call blocked the reactor before it first suspended. One timer watches all
+suspended calls. A background call that merely waits does not count as slow.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ class CallTimer:
         self.slow = 0
         self.now = clock.seconds
         self.ticks: Callable[[], float] = getattr(clock, "monotonic", clock.seconds)
-        """A cheaper clock than ``now`` if the reactor has one. Its origin differs, so use it only for durations."""
+        """A clock that is cheaper to read than ``now``, if the reactor provides one.
+
+        It starts from a different point in time than ``now``, so use it only to measure durations.
+        """
         self.on_hook: Callable[[str, tuple[Any, ...], object, float], None] | None = None
         """Called after each hook with its label, arguments, result and duration in seconds."""
 

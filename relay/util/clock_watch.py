@@ -1,8 +1,8 @@
 """Detects jumps in the system clock, and notifies code that waits for a wall-clock time.
 
 Timeouts, leases and backoffs are durations, measured by the reactor's monotonic clock. Wall-clock deadlines, such as
-``deliver_at`` and token expiry, use the same timers. Those timers become wrong when the system clock is set or the host
-is suspended.
+``deliver_at`` and token expiry, are converted to durations and use the same timers. Their timers therefore fire at the
+wrong time if the system clock is set or the host is suspended.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from twisted.logger import Logger
 LOOK_S: Final = 0.25
 """Seconds between comparisons of the system clock with the monotonic clock.
 
-This is also the longest that a clock jump can delay a wall-clock deadline.
+A jump is detected within this time, so it cannot delay a wall-clock deadline by more than that.
 """
 STEP_S: Final = 0.25
 """The smallest clock jump to report, in seconds. Smaller ones accumulate until they reach this size."""
@@ -28,11 +28,13 @@ log = Logger(namespace="relay.core.clock_watch")
 class ClockWatch:
     """Provides wall-clock time, and reports jumps in it.
 
-    Use ``now`` for calculations, because it does not jump until the listeners are notified. When you receive a
-    wall-clock time from outside, call ``look`` first to detect any recent jump.
+    Use ``now`` instead of the system clock for calculations. After the system clock jumps, ``now`` changes only at the
+    moment when the listeners are notified. When you receive a wall-clock time from outside, call ``look`` first to
+    detect any recent jump.
 
     Attributes:
-        tell: The listeners. Each is called with the size of a jump in seconds, which is negative if backward.
+        tell: The listeners. Each is called with the size of a jump in seconds, which is negative if the clock went
+            back.
     """
 
     def __init__(self, clock: IReactorTime, wall: Callable[[], float]) -> None:

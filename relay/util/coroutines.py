@@ -18,19 +18,21 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 APPLICATION_EXCEPTIONS: Final = (Exception, SystemExit, KeyboardInterrupt, asyncio.CancelledError)
-"""The exceptions to catch from application code, so that even ``sys.exit()`` in a handler fails only that call.
-``GeneratorExit`` is excluded because closing a coroutine depends on it.
+"""The exceptions to catch from application code.
+
+They include ``SystemExit``, so that even ``sys.exit()`` in a handler fails only that call. ``GeneratorExit`` is not
+caught, because it must propagate when a coroutine is closed.
 """
 
 
 def run(
     coroutine: Coroutine[Any, Any, T], operations: CallTimer | None = None, label: str = ""
 ) -> T | Deferred[T]:
-    """Run a coroutine's first step. Return its result if it finished, or else a Deferred for the result.
+    """Run a coroutine until it first suspends. Return its result if it finished, or else a Deferred for the result.
 
-    An exception in the first step propagates. The time of each later step is recorded in ``operations`` under
-    ``label``. Cancelling the Deferred cancels whatever the coroutine is awaiting, which raises ``CancelledError`` in
-    it.
+    An exception that is raised before the first suspension propagates to the caller. The time for which the coroutine
+    runs after that is recorded in ``operations`` under ``label``. Cancelling the Deferred cancels whatever the
+    coroutine is awaiting, so that ``CancelledError`` is raised inside the coroutine.
     """
     try:
         awaited = coroutine.send(None)
@@ -44,7 +46,7 @@ def run(
 def _rest(
     coroutine: Coroutine[Any, Any, T], awaited: Any, operations: CallTimer | None, label: str
 ) -> Generator[Any, Any, T]:
-    """Drive a coroutine from its second step. ``awaited`` is the value that its first step yielded."""
+    """Continue running a coroutine that has suspended once. ``awaited`` is the value that it yielded then."""
     began: float | None = None
     while True:
         try:

@@ -11,10 +11,10 @@ DISTRIBUTIONS: Final = ("relay-messaging", "relay-messaging-client")
 
 
 def install_hint(extra: str) -> str:
-    """Return the instruction for installing one of relay's extras, to end an error message with.
+    """Return instructions for installing one of relay's extras, for use at the end of an error message.
 
-    The command names the extra's libraries and never relay itself: relay is not on a package index, where its name
-    could belong to anyone.
+    The suggested pip command lists the extra's libraries instead of naming relay. relay is not published on a package
+    index, so a package with that name could come from anyone.
     """
     for distribution in DISTRIBUTIONS:
         with suppress(PackageNotFoundError):

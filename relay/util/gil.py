@@ -9,8 +9,11 @@ import sys
 from typing import Final
 
 SWITCH_INTERVAL_S: Final = 0.0005
-"""The threads of the store and the Raft log must reacquire the GIL after each system call. With Python's default of
-5 ms, a busy reactor would delay a commit more than the disk does, and the trace exporter would delay the reactor.
+"""How long a thread may keep the GIL while another thread is waiting for it.
+
+The threads that write the store and the Raft log must reacquire the GIL after each system call. With Python's default
+of 5 ms, a commit would spend more time waiting for a busy reactor thread than for the disk. The trace exporter's thread
+would delay the reactor in the same way.
 """
 
 

@@ -17,7 +17,8 @@ class PersistentAgent:
     """An HTTP agent with keep-alive that retries once, on a new connection, if a request gets no response.
 
     A server may close an idle connection just as a request is sent. Twisted retries in that case, but not for POST. All
-    of the node's requests are safe to repeat: an auth webhook gives the same answer, and webhook events have IDs.
+    of the node's requests are safe to repeat: an auth webhook gives the same answer again, and events have IDs by which
+    a receiver can detect duplicates.
     """
 
     def __init__(self, reactor: Any) -> None:

@@ -1,13 +1,14 @@
 """Monotonic clocks, which are unaffected by changes to the system clock.
 
 Twisted's reactors schedule calls with ``time.time``. If the clock is set back an hour, no timer fires for an hour; if
-it is set forward, they all fire at once. ``make_steady`` gives a reactor a monotonic clock instead.
+the clock is set forward, all timers fire at once. ``make_steady`` gives a reactor a monotonic clock instead.
 
-That clock starts at the current Unix time, because programs log ``reactor.seconds()`` as a timestamp. It does not
-follow later changes to the system clock.
+The monotonic clock starts at the current Unix time, because programs log ``reactor.seconds()`` as a timestamp. It does
+not follow later changes to the system clock.
 
 ``steady_clock`` stops while the host is suspended, so that timeouts do not expire during a suspend. ``awake_or_asleep``
-keeps counting. Use it for leases, because other nodes may revoke a lease while this host is suspended.
+keeps counting during a suspend. Use that clock for leases, because other nodes may revoke a lease while this host is
+suspended.
 """
 
 from __future__ import annotations

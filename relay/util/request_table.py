@@ -8,7 +8,8 @@ its node is lost           ``pop_lost``
 its deadline has passed    ``pop_expired``
 =========================  ===============
 
-The code that removes a request is the only code that reports its result, so a late or duplicate answer finds nothing.
+Only the code that removes a request may report its result. A late or duplicate answer no longer finds the request in
+the table, so each result is reported exactly once.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class TrackedRequest:
     It has no constructor, so that a subclass can also be a ``msgspec.Struct``, which is much cheaper to create.
 
     Attributes:
-        node: The node that is expected to answer, in whichever numbering the table's owner uses.
+        node: The node that is expected to answer, identified by whatever kind of number the table's owner chooses.
         deadline: When the request expires, on the time scale that the owner passes to ``pop_expired``.
     """
 
@@ -42,7 +43,7 @@ class TrackedRequest:
     deadline: float = NEVER
 
     def lose_node(self, node: int) -> bool:
-        """Return whether the loss of ``node`` ends this request. Requests to several nodes override this."""
+        """Return whether the loss of ``node`` ends this request. Override this for multi-node requests."""
         return node == self.node
 
 
@@ -52,12 +53,12 @@ Request = TypeVar("Request", bound=TrackedRequest)
 class RequestTable(dict[int, Request]):
     """Maps request numbers to pending requests, oldest first.
 
-    This is a dict so that adding, finding and removing a request cost no Python call. For the same reason there is no
-    timer per request: the owner calls ``pop_expired`` periodically.
+    This class is a dict, so adding, finding and removing a request have no Python call overhead. To keep requests
+    cheap, they also have no timers of their own. Instead, the owner calls ``pop_expired`` periodically.
 
     Args:
-        last_number: Numbering continues after this. Start each process at a different number if an answer meant for
-            an earlier process could still arrive.
+        last_number: The first request gets the number after this one. If an answer to an earlier process could still
+            arrive after a restart, give each process a different starting number.
     """
 
     __slots__ = ("_last_number",)

@@ -15,13 +15,13 @@ from twisted.logger import Logger
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 
 TICK_S: Final = 0.05
-"""Precise enough for call deadlines. The cost of 20 wake-ups a second is too small to measure."""
+"""The wheel's resolution. It is precise enough for call deadlines, and 20 wake-ups a second cost almost nothing."""
 
 log = Logger(namespace="relay.core.wheel")
 
 
 class TimerEntry:
-    """Base class for objects with a deadline. Subclasses implement ``expire``; ``bucket`` belongs to the wheel."""
+    """Base class for objects with a deadline. Subclasses implement ``expire``. Only the wheel uses ``bucket``."""
 
     __slots__ = ("bucket",)
 
@@ -56,7 +56,7 @@ class TimerCall(TimerEntry):
 
 
 class TimerWheel:
-    """Groups deadlines into buckets of ``tick_s`` seconds, and expires the due buckets on each tick."""
+    """Groups deadlines into buckets of ``tick_s`` seconds, and on each tick fires those that are due."""
 
     __slots__ = ("_buckets", "_next", "_slot", "clock", "tick_s")
 

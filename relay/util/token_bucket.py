@@ -19,7 +19,9 @@ class TokenBucket:
         self._at = now
 
     def take(self, amount: float, now: float) -> float:
-        """Remove ``amount`` tokens, and return the seconds until the balance is no longer negative (0.0 if it is not).
+        """Remove ``amount`` tokens, and return how many seconds the caller should wait.
+
+        That is the time until the balance is back at zero, or 0.0 if there were enough tokens.
         """
         tokens = min(self.depth, self._tokens + (now - self._at) * self.rate) - amount
         self._tokens = tokens
