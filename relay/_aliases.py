@@ -1,7 +1,7 @@
 """Keeps the old import paths of public modules working. New code should use the new paths.
 
 When you move a public module, add it to ``MOVED_MODULES``. If you also rename a class in it, add that to
-``RENAMED_CLASSES``. A class that is renamed in a module that stays where it is needs only an ``Old = New`` line there.
+``RENAMED_CLASSES``. If you rename a class without moving its module, just add an ``Old = New`` line to that module.
 ``test_public_names`` fails if a public name of an earlier release is missing.
 """
 
@@ -249,9 +249,9 @@ For an old path in ``MOVED_MODULES``, it maps the name of each such function to 
 class AliasImporter(Loader):
     """Finds and loads the old paths in ``MOVED_MODULES``.
 
-    It is last on ``sys.meta_path``, so it costs nothing unless a normal import has failed. An old path becomes a
-    separate module that holds the same objects as the current one. This way, the old class names do not appear in the
-    current module.
+    It is last on ``sys.meta_path``, so it costs nothing unless a normal import has failed. Importing an old path
+    creates a separate module that contains the same objects as the current module. Old class names are added only to
+    that separate module, so they do not appear in the current one.
     """
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:

@@ -1,7 +1,8 @@
 """The pytest plugin that provides the ``relay_server`` fixture.
 
-pytest loads it in every project whose environment has relay, so it imports nothing else from relay until a test uses
-the fixture. That is also why it is not part of ``relay.testing``.
+pytest loads this module for every project in an environment where relay is installed, even if the project does not use
+relay. The module therefore imports nothing else from relay until a test uses the fixture. For the same reason, it is
+not part of ``relay.testing``.
 """
 
 from __future__ import annotations

@@ -1,20 +1,26 @@
-"""Combines the hooks of all plugins into one callable per hook, or None if no plugin defines it.
+"""Combines the hooks of all plugins, so that the node has a single function to call for each hook.
 
-The node waits for these hooks, which may be asynchronous and may raise to reject:
+If no plugin defines a hook, the node gets None instead of a function.
+
+The node waits for the following hooks to finish. They may be asynchronous, and may raise an exception to reject the
+connection or message.
 
     accept             a new connection
     before_message     every session frame; returns a replacement message, or None to leave it unchanged
     before_publish     every publication; returns a replacement message, or None
     before_subscribe   a subscription; receives the session, the name and the subscribe message
 
-The others are notifications, whose errors are only logged: ``after_message``, ``session_started``, ``session_lost``,
-``session_resumed``, ``session_ended`` and ``tick``. ``tick`` runs once a second, or every ``tick_s`` seconds if the
-plugin has that attribute. If a plugin has the attribute ``message_names``, its three message hooks run only for the
-publications, pushes and calls whose names match those patterns, and all other messages can stay on the fast path.
+The other hooks are notifications, whose errors are only logged: ``after_message``, ``session_started``,
+``session_lost``, ``session_resumed``, ``session_ended`` and ``tick``. ``tick`` runs once a second, or every ``tick_s``
+seconds if the plugin has that attribute.
+
+A plugin can set ``message_names`` to a list of patterns. Its ``before_message``, ``before_publish`` and
+``after_message`` hooks then run only for publications, pushes and calls whose names match one of the patterns. All
+other messages can still be handled by the C fast path.
 
 Plugins run in order, and each receives the message returned by the previous one. No Deferred is created unless a hook
 actually suspends. If a hook raises a ``RelayError``, the client receives that error; any other exception becomes
-``Refused``. Both are counted under the label ``plugin.hook``.
+``Refused``. In both cases, the error is counted in the metrics under the label ``PLUGIN.HOOK``.
 """
 
 from __future__ import annotations
@@ -148,7 +154,7 @@ class Hooks:
     Each hook is an attribute, which is None if no plugin defines it.
 
     Attributes:
-        seconds: Time spent in each hook, by ``plugin.hook`` label, for the metrics.
+        seconds: Time spent in each hook, by ``PLUGIN.HOOK`` label, for the metrics.
         errors: Number of errors in each hook, by the same label.
     """
 

@@ -3,8 +3,9 @@
     created ─▶ admit ─▶ joined ─▶ input … step, ``rate`` times a second … ─▶ left ─▶ closed
                           away ⇄ back        the seat is held for ``hold_s``
 
-After each step, ``state`` is sent to the members. All methods run in the reactor thread and must not block. See
-``docs/guides/games.md``.
+The diagram shows the order in which relay calls the methods of ``Room``. A step is one update of the game. After each
+step, the room's ``state`` is sent to its players and spectators (its members). All methods run in the reactor thread
+and must not block. See ``docs/guides/games.md``.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class Member:
     Attributes:
         id: Identifies the member within the room. It survives reconnects and new sessions.
         info: The data that the client sent when it joined.
-        away: Whether the member is disconnected while its seat is held.
+        away: Whether the member has lost its connection, and its seat is being kept for it.
     """
 
     id: str
@@ -74,18 +75,22 @@ class Room:
     spectators: ClassVar[int] = 0
     spectator_rate: ClassVar[float] = 5.0
     changes: ClassVar[bool] = True
-    """Send only the changes to the state. If False, always send the whole state."""
+    """Whether to send only the changes to the state. If False, the whole state is sent every time."""
     twice: ClassVar[bool] = True
-    """Send each state snapshot twice to players on an unreliable transport."""
+    """Whether to send each state snapshot twice to players whose transport can lose packets."""
 
     name: str
     realm: str
     properties: Properties
-    """The properties that matchmaking compares. Initially, those that the room's creator requested."""
+    """The properties by which matchmaking selects a room. They start as the values that its creator requested."""
     locked: bool = False
     """If True, no more players can join."""
     state: Any
-    """The game state, a dictionary or struct. Annotate it in the subclass to keep its type when the room migrates."""
+    """The game state, which is a dictionary or a struct.
+
+    Give it a type annotation in your subclass, so that it is restored as that type when the room migrates to another
+    node.
+    """
     players: dict[str, Member]
     """The players by ID, including disconnected ones."""
     watchers: dict[str, Member]
@@ -114,9 +119,9 @@ class Room:
         """Called when a player's seat is freed. ``reason`` is "left", "kicked" or "expired" (disconnected too long)."""
 
     def input(self, player: Member, value: Any) -> None:
-        """Called before a step with a player's latest input, if there is new input.
+        """Handle a player's latest input. This is called before a step, if the player has sent new input.
 
-        If you annotate ``value``, input of any other type is rejected.
+        If you give ``value`` a type annotation, input of any other type is rejected.
         """
 
     def asked(self, member: Member, name: str, value: Any) -> Any:
@@ -143,7 +148,8 @@ class Room:
         """
 
     def restore(self, saved: Any) -> None:
-        """Called on the new node after a migration, instead of ``created``, with the result of ``save``."""
+        """Called instead of ``created`` when the room has migrated to this node. ``saved`` is the result of ``save``.
+        """
 
     # --- to call ----------------------------------------------------------------------------------------------------
 
@@ -172,7 +178,7 @@ class Room:
 
 
 class Grid:
-    """A spatial index with square cells of width ``radius``, so that a radius search only visits nine cells."""
+    """A spatial index with square cells of width ``radius``, so that a search needs to check only nine cells."""
 
     def __init__(self, things: Mapping[Any, Any], radius: float) -> None:
         self._things = things  # the reference also stops another object from reusing its id()

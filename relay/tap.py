@@ -84,7 +84,10 @@ class Options(usage.Options):
         check(self.loaded)
 
     def _try_out(self, twistd: Any) -> None:
-        """Check ports and directories while errors can still reach the terminal. May raise ``ConfigError``."""
+        """Check that the configured ports and directories are usable. May raise ``ConfigError``.
+
+        This runs before twistd becomes a daemon, so that errors are still shown on the terminal.
+        """
         if twistd.get("nodaemon") and not any(each.startswith("--pi") for each in sys.argv):
             # A foreground process needs no PID file, and in a container a stale one would block the next start.
             twistd["pidfile"] = ""

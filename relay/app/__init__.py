@@ -9,9 +9,12 @@
                                                ├─ suspended coroutine ────▶ reply (cancelled if the call is)
                                                └─ asynchronous generator ─▶ progressive replies, final reply
 
-A coroutine starts immediately, and a Deferred is created only if it suspends. A ``RelayError`` reaches the caller with
-its code; use ``ApplicationError`` for your own errors. Any other exception is logged with its traceback and reported as
-``internal``. See ``docs/guides/plugins.md``.
+The first diagram shows a handler class and the route names that it gets with the prefix "group". The second shows how a
+method's result becomes the reply.
+
+A coroutine starts immediately, and a Deferred is created only if it suspends. If a handler raises a ``RelayError``, the
+caller receives that error and its code. Use ``ApplicationError`` for your own errors. Any other exception is logged
+with its traceback and reported as ``internal``. See ``docs/guides/plugins.md``.
 """
 
 from __future__ import annotations
@@ -77,17 +80,17 @@ def push(function: F) -> F:
 
 
 def unknown(function: F) -> F:
-    """Make a method the fallback for names that no route or client provides.
+    """Make a method handle the messages for which there is no other handler or provider.
 
-    It covers the names that have the class's route name as their prefix. If the route name is empty, it covers all
-    names.
+    The method receives only messages whose name starts with the route name of its class. If that route name is empty,
+    it receives messages with any name.
     """
     marks_of(function).unknown = True
     return function
 
 
 def route(name: str) -> Callable[[Decorated], Decorated]:
-    """Override the route name of a method or class. With "", that segment of the name is omitted."""
+    """Override the route name of a method or class. If ``name`` is "", that segment of the name is omitted."""
 
     def decorate(target: Decorated) -> Decorated:
         if isinstance(target, type):
@@ -127,7 +130,10 @@ class Reply:
 
 
 HANDLER_EXCEPTIONS: Final = (*APPLICATION_EXCEPTIONS, GeneratorExit)
-"""The exceptions that fail one call. They are caught outside coroutines, where ``GeneratorExit`` has no meaning."""
+"""The exceptions from a handler that are caught, and fail only the current call.
+
+``GeneratorExit`` is included because these are caught outside any coroutine, where it has no special meaning.
+"""
 
 
 # --- dispatch -----------------------------------------------------------------------------------------------------
@@ -230,7 +236,10 @@ class Application:
     # --- registration -------------------------------------------------------------------------------------------------
 
     def use(self, plugins: Iterable[Any]) -> None:
-        """Register the objects returned by each plugin's ``routes()``, under their ``prefix`` attribute if any."""
+        """Register the handler objects that each plugin's ``routes()`` returns.
+
+        If an object has a ``prefix`` attribute, it is used as the prefix of the object's route names.
+        """
         for plugin in plugins:
             for instance in plugin.routes() if hasattr(plugin, "routes") else ():
                 self.add(instance, getattr(instance, "prefix", ""))
@@ -239,7 +248,7 @@ class Application:
         """Register the public methods of ``instance`` as routes.
 
         Args:
-            own: The routes are built-in ``$`` procedures, which also need an access check in ``Hub.guards``.
+            own: Whether the routes are built-in ``$`` procedures, which also need an access check in ``Hub.guards``.
 
         Raises:
             ConfigError: A method is not a valid handler, or its name is already in use.
@@ -290,7 +299,7 @@ class Application:
 
     @property
     def running(self) -> int:
-        """The number of handlers that are suspended."""
+        """The number of handlers that have started and are waiting for an asynchronous result."""
         return len(self._running)
 
     def stop(self) -> None:
@@ -372,7 +381,7 @@ class Application:
         return Context(self, session, message, method.label) if method.takes_context else None
 
     def _wait(self, result: Awaitable[Any]) -> Deferred[Any]:
-        """Wrap ``result`` in a Deferred that counts as running and is cancelled when the node stops."""
+        """Wrap ``result`` in a Deferred that is counted in ``running``, and is cancelled when the node stops."""
 
         async def wait() -> Any:
             return await result
@@ -488,6 +497,6 @@ def _fail(error: RelayError, session: Session, answer: IResponder) -> None:
 
 
 def _is_congested(session: Session) -> bool:
-    """Return whether the caller is disconnected or has too much unread data queued."""
+    """Return whether the caller is disconnected or has too much data waiting to be sent to it."""
     peer = session.peer
     return peer is None or peer.queued_bytes() > QUEUED_BYTES_MAX

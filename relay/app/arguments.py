@@ -45,7 +45,8 @@ class ArgumentDecoder:
     Args:
         function: The handler, as a bound method.
         where: The handler's name, for error messages.
-        built_in: Whether the handler is relay's own. Its type is then inspected on first use, not at start-up.
+        built_in: Whether the handler is relay's own. If so, its parameter types are inspected on first use instead of
+            at start-up.
 
     Raises:
         ConfigError: The handler's signature is not supported.
@@ -151,8 +152,9 @@ class ArgumentDecoder:
 def encode(value: Any, codec: int) -> tuple[bytes, int]:
     """Encode a handler's result, and return the body and its codec.
 
-    Bytes are sent raw. Other values use the caller's codec if that is JSON or MessagePack; otherwise strings are sent
-    as text and the rest as JSON. msgspec's exception propagates if the value cannot be encoded.
+    Bytes are sent raw. Other values are encoded with the caller's codec if that is JSON or MessagePack. With any other
+    codec, strings are sent as text and all other values as JSON. If the value cannot be encoded, the exception from
+    msgspec propagates.
     """
     # Fast path: bytes are sent as they are, whatever the caller's codec.
     if type(value) is bytes:

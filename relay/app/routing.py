@@ -41,7 +41,8 @@ class RouteSpec:
     """A handler method and the routes it serves.
 
     Attributes:
-        names: The route name and its aliases. For an ``unknown`` handler, the name prefixes it covers ("" for all).
+        names: The route name and its aliases. For an ``@unknown`` handler, the prefixes of the names that it handles,
+            where "" matches all names.
         stream: Whether the method is an asynchronous generator.
         where: The method's qualified name, for error messages.
     """

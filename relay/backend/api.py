@@ -18,7 +18,7 @@ from relay.wire.names import check_name, check_pattern
 
 TOKEN_LIFETIME_S: Final = 600.0
 SECRET_BYTES_MIN: Final = 32
-"""A node accepts no shorter secret for HS256."""
+"""The minimum length of an HS256 secret that a node accepts."""
 
 
 class Published(msgspec.Struct, frozen=True):
@@ -66,7 +66,9 @@ class Enqueued(msgspec.Struct, frozen=True):
 
 
 class Backend:
-    """A back end's access to relay. Create one at start-up and share it, also between threads and across ``fork``.
+    """A back end's access to relay.
+
+    Create one instance at start-up and reuse it. It is safe to share between threads and across ``fork``.
 
     A message's ``value`` is sent as text if it is a string, as raw bytes if it is bytes, and otherwise as JSON. A
     failed request raises a ``relay.errors.RelayError`` and is not retried.
@@ -112,8 +114,8 @@ class Backend:
         """Sign a token with which a client connects as ``user``. This makes no request.
 
         Args:
-            permissions: Patterns by action, such as ``{"subscribe": ["team.42.**"]}``. They replace the permissions in
-                the node's configuration.
+            permissions: The name patterns that are allowed for each action, such as ``{"subscribe": ["team.42.**"]}``.
+                They replace the permissions in the node's configuration.
             claims: Other claims, such as ``realm`` or ``subscriptions``.
         """
         if not self._secret:

@@ -19,14 +19,20 @@ from relay import errors
 
 IDLE_CONNECTIONS_MAX: Final = 16
 IDLE_S_MAX: Final = 4.0
-"""Shorter than common keep-alive timeouts, so that a server does not close a connection just as it is reused."""
+"""How long an idle connection is kept for reuse.
+
+It is shorter than common keep-alive timeouts, so that the server does not close a connection just as it is reused.
+"""
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 
 _ERRORS_BY_STATUS: Final[dict[int, type[errors.RelayError]]] = {
     400: errors.BadBody, 401: errors.Unauthenticated, 403: errors.Denied, 404: errors.NotFound,
     413: errors.FrameTooLarge, 422: errors.BadBody, 429: errors.RateExceeded,
 }  # fmt: skip
-"""For responses without one of relay's error codes, which come from the HTTP layer or from a proxy."""
+"""The exception for each HTTP status, if the response has no relay error code.
+
+Such responses come from the HTTP layer or from a proxy.
+"""
 
 
 class _Problem(msgspec.Struct):
@@ -70,7 +76,7 @@ class HttpTransport:
         if api_key:
             self._headers["Authorization"] = f"Bearer {api_key}"
         self._idle: deque[tuple[HTTPConnection, int, float]] = deque()
-        """Each idle connection, with the process that opened it and the time at which it expires."""
+        """Each idle connection, with the ID of the process that opened it and the time at which it expires."""
 
     def post(self, operation: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Run an operation and return its reply. Raises a ``RelayError`` for every failure."""

@@ -24,7 +24,7 @@ from relay.testing.settings import environment, for_test
 
 STOP_TIMEOUT_S: Final = 10.0
 LOG_TAIL_BYTES: Final = 16_384
-"""How much of the log a failure shows."""
+"""The number of bytes from the end of the node's log that are shown when a test fails."""
 
 
 class StartupError(RuntimeError):
@@ -34,13 +34,14 @@ class StartupError(RuntimeError):
 class RelayServer:
     """A node on free loopback ports, with a temporary data directory.
 
-    Use it as a context manager, or call ``start`` and ``close``. An exception that leaves the ``with`` block gets the
-    end of the node's log as a note. The node ends with the test process, even if that is killed.
+    Use it as a context manager, or call ``start`` and ``close``. If an exception leaves the ``with`` block, the last
+    part of the node's log is added to it as a note. The node stops when the test process ends, even if the test process
+    is killed.
 
     Args:
-        settings: Settings in the structure of the configuration file. They are merged over ``config``.
-        config: The application's configuration file. Its listeners, data directory and log file are replaced, and so is
-            the key of its first ``auth.jwt`` entry, unless that is a literal secret.
+        settings: Settings in the structure of the configuration file. They override the settings in ``config``.
+        config: The application's configuration file. Its listeners, data directory and log file are replaced. The key
+            of its first ``auth.jwt`` entry is replaced too, unless it is a secret that is written directly in the file.
         env: Extra environment variables for the node, such as secrets that the file refers to.
         start_timeout_s: How long to wait until the node is ready.
 

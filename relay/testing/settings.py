@@ -61,7 +61,10 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
 
 
 def _listeners(configured: list[Settings], extra: list[Settings], ports: tuple[int, int]) -> list[Settings]:
-    """Return listeners on the test's ports. An ``extra`` one is merged into the listener of its name, or else added."""
+    """Return the listeners for the test's ports.
+
+    Each listener in ``extra`` is merged into the listener with the same name, or is added if there is none.
+    """
     listeners: dict[str, Settings] = {
         each.name: {"name": each.name, "address": f"tcp:{port}:interface=127.0.0.1", "protocols": each.protocols}
         for each, port in zip(Config().listeners, ports, strict=True)
@@ -77,7 +80,10 @@ def _listeners(configured: list[Settings], extra: list[Settings], ports: tuple[i
 
 
 def _with_known_secret(issuer: Settings) -> Settings:
-    """Return an ``auth.jwt`` entry that tests can sign for. Its key is replaced unless it is a literal secret."""
+    """Return a copy of an ``auth.jwt`` entry with a secret that tests can use to sign tokens.
+
+    If the entry contains its secret as plain text, that secret is kept. Otherwise a random one is generated.
+    """
     secret = issuer.get("secret")
     if not isinstance(secret, str) or secret.startswith("$"):
         secret = secrets.token_urlsafe(32)

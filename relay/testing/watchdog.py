@@ -2,9 +2,11 @@
 
     python watchdog.py TEST_PID DIRECTORY
 
-It leads the process group that the node and its workers run in. It polls its parent's ID because the alternatives fail
-in ordinary test suites: a forked child would keep a pipe open, and Linux sends the parent-death signal as soon as the
-*thread* that started the node ends.
+The watchdog is the leader of the process group in which the node and its workers run, so it can kill them all.
+
+It detects the end of the test process by polling its parent's process ID. The usual alternatives fail in ordinary test
+suites. Waiting for a pipe to close fails if the test process has forked a child, which keeps the pipe open. Linux's
+parent-death signal is sent too early, as soon as the *thread* that started the node ends.
 """
 
 import os
