@@ -6,7 +6,7 @@ connection limits, and builds each connection's first protocol. ``relay.protocol
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from twisted.internet.address import UNIXAddress
 from twisted.internet.interfaces import IAddress, IHandshakeListener, IProtocol, IProtocolFactory
@@ -143,7 +143,11 @@ class ProtocolDetector(SetupProtocol):
         if dialect.encoding == BINARY_STREAM:
             # Out-of-band messages use the binary encoding.
             peer.loose, peer.apart = getattr(self.transport, "carries_apart", (None, 0))
-        kind = StreamProtocol if peer.machine is None else DialectStreamProtocol
+        kind: Any = StreamProtocol if peer.machine is None else DialectStreamProtocol
+        if dialect.name == "mqtt":
+            from relay.protocols.mqtt_stream import MqttStreamProtocol  # loads the MQTT adapter
+
+            kind = MqttStreamProtocol
         if peer.machine is not None and hasattr(self.transport, "setTcpKeepAlive"):
             # Clients of other protocols may stay silent forever. TCP keepalive eventually detects dead ones.
             self.transport.setTcpKeepAlive(True)

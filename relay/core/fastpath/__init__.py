@@ -9,6 +9,8 @@ Python makes the routing decisions and caches them; the C code applies them to e
     calls.c          calls and replies
     publish.c        pushes and publications
     links.c          pushes to and from other nodes
+    mqtt_read.c      MQTT's PUBLISH and PUBACK packets from clients
+    mqtt_write.c     the same packets to clients
     batch.c          batches outgoing frames by receiver
     resume.c         buffers sent frames for session resumption
     fanout.c         the delivery loop of ``Hub.deliver``

@@ -163,15 +163,17 @@ static PyObject *message_of(const struct batch *batch, const struct entry *entry
     PyObject *parts[] = {
         PyLong_FromLong(batch->kind), name == NULL ? shapes.nothing : name,
         entry->whole != NULL ? Py_NewRef(entry->whole) : bytes_of(entry->body), PyLong_FromLong(entry->codec),
-        shapes.zero, entry->number == NULL ? PyLong_FromUnsignedLong(entry->seq) : Py_NewRef(entry->number),
+        PyLong_FromLong(batch->first.unreliable ? UNRELIABLE : 0),
+        entry->number == NULL ? PyLong_FromUnsignedLong(entry->seq) : Py_NewRef(entry->number),
         fields_of(entry, made), sender,
     };
     PyObject *message = NULL;
-    if (parts[0] && parts[2] && parts[3] && parts[5] && parts[6])
+    if (parts[0] && parts[2] && parts[3] && parts[4] && parts[5] && parts[6])
         message = PyObject_Vectorcall((PyObject *)shapes.Message, parts, 8, NULL);
     Py_XDECREF(parts[0]);
     Py_XDECREF(parts[2]);
     Py_XDECREF(parts[3]);
+    Py_XDECREF(parts[4]);
     Py_XDECREF(parts[5]);
     return message;
 }
@@ -288,6 +290,7 @@ static int deliver_to_others(struct run *run, PyObject *sender, struct made *mad
 static int64_t deliver_to_all(struct run *run, PyObject *sender, struct made *made)
 {
     const struct batch *batch = &run->batch;
+    struct mqtt_packets packets = {0};
     PyObject *session, *others = NULL;
     Py_ssize_t place = 0;
     int64_t reached = 0;
@@ -296,15 +299,22 @@ static int64_t deliver_to_all(struct run *run, PyObject *sender, struct made *ma
         if (session == batch->skip)
             continue;
         Py_INCREF(session);
-        PyObject *peer = straight(session, batch->kept_bytes, run->kept_bytes_max);
+        /* Python chooses how an unreliable event reaches a client of relay's protocol. */
+        PyObject *peer = batch->first.unreliable ? NULL : straight(session, batch->kept_bytes, run->kept_bytes_max);
+        const enum outcome outcome = peer == NULL ? send_to_mqtt(batch, &packets, session) : LEFT;
         if (peer != NULL) {
             failed = hand_over(batch, sender, made, session, peer);
+            reached++;
+        } else if (outcome != LEFT) {
+            failed = outcome == FAILED;
+            made->bytes_out += (int64_t)batch->body_bytes;
             reached++;
         } else {
             failed = others == NULL && (others = PyDict_New()) == NULL ? -1 : PyDict_SetItem(others, session, Py_None);
         }
         Py_DECREF(session);
     }
+    release_mqtt_packets(&packets);
     failed = failed || count_left(run, reached, made->bytes_out) < 0 ||
              (others != NULL && deliver_to_others(run, sender, made, others) < 0);
     Py_XDECREF(others);
@@ -369,5 +379,7 @@ int settle_from(struct run *run, PyObject *sender)
     Py_XDECREF(made.fields);
     Py_DECREF(sender);
     empty(batch);
-    return reached < 0 ? -1 : receipts.count ? acknowledge(run, &receipts) : 0;
+    if (reached < 0 || !receipts.count)
+        return reached < 0 ? -1 : 0;
+    return batch->first.mqtt ? acknowledge_mqtt(run, &receipts) : acknowledge(run, &receipts);
 }

@@ -10,13 +10,16 @@ from typing import Final
 
 from relay.wire.speedups import compiled
 
-VERSION: Final = 8
+VERSION: Final = 9
 
 _module: Final = compiled("relay.core.fastpath._lane", VERSION)
 prepare: Callable[[dict[str, type]], None] | None = _module and _module.prepare
 run: Callable[..., int] = _module and _module.run
 """Only call this with a ``FastPath``, which exists only if the extension is loaded."""
 arrive: Callable[..., tuple[int, int]] = _module and _module.arrive
+"""Like ``run``, this requires a ``FastPath``."""
+prepare_mqtt: Callable[..., None] | None = _module and _module.prepare_mqtt
+run_mqtt: Callable[..., int] = _module and _module.run_mqtt
 """Like ``run``, this requires a ``FastPath``."""
 spread: Callable[..., tuple[int, int]] | None = _module and _module.spread
 release: Callable[..., int] | None = _module and _module.release

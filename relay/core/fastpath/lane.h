@@ -20,6 +20,7 @@
 
 enum { PONG = 4, PUSH = 16, PULL = 17, REPLY = 18, PUBLISH = 32, EVENT = 33 }; /* relay/wire/kinds.py */
 enum { USER = 6, OFFSET = 16, EPOCH = 17, DEADLINE_MS = 20, METADATA = 34, RECEIVED = 36, ADDRESSED = 41, REACHED = 42 };
+enum { UNRELIABLE = 0x0004 };
 enum { RAW = 0, TEXT = 1, JSON = 2 };
 enum { BINARY_STREAM = 0, WS_BINARY = 4, WS_JSON = 5 }; /* relay/wire/contracts.py */
 enum { OPEN = 2 };                                      /* relay/core/sessions/connection.py */
@@ -65,24 +66,42 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
     X(BufferedPeer, ended) X(Outbox, paused) X(Outbox, _write)                                                         \
     X(Message, kind) X(Message, body) X(Message, seq) X(Message, fields) X(Sender, binary) X(Sender, json)
 
+/* The same for the MQTT adapter. Its classes are NULL until it is loaded (relay/protocols/mqtt_stream.py). */
+#define MQTT_CLASSES(X)                                                                                                \
+    X(StreamOutput) X(MqttProtocol) X(InboundPublishes) X(OutboundPublishes) X(MqttSessionState) X(InflightWindow)     \
+    X(Subscriptions) X(DeliveryOptions)
+
+#define MQTT_SLOTS(X)                                                                                                  \
+    X(StreamOutput, machine) X(StreamOutput, outbox) X(StreamOutput, gate) X(StreamOutput, session)                    \
+    X(StreamOutput, told) X(MqttProtocol, state) X(MqttProtocol, _inbound) X(MqttProtocol, _outbound)                  \
+    X(InboundPublishes, _quick) X(InboundPublishes, _asked) X(InboundPublishes, level) X(OutboundPublishes, counts)    \
+    X(OutboundPublishes, level) X(OutboundPublishes, bytes_max) X(OutboundPublishes, session_state)                    \
+    X(MqttSessionState, window) X(MqttSessionState, subscriptions) X(MqttSessionState, asked)                          \
+    X(MqttSessionState, shared) X(MqttSessionState, exact) X(Subscriptions, _grants) X(DeliveryOptions, qos)           \
+    X(DeliveryOptions, others) X(DeliveryOptions, numbers) X(InflightWindow, full) X(InflightWindow, backlog_bytes)    \
+    X(InflightWindow, _position) X(InflightWindow, _seen) X(InflightWindow, _last) X(InflightWindow, _open)            \
+    X(InflightWindow, _positions) X(InflightWindow, _in_flight) X(InflightWindow, _in_flight_bytes)                    \
+    X(InflightWindow, under_way_max) X(InflightWindow, in_flight_bytes_max) X(Subscriptions, ready)
+
 /* The methods and attributes that are looked up by name. */
 #define NAMES(X)                                                                                                      \
     X(can_remember) X(remember)                                                                                        \
     X(receive) X(encode) X(decode) X(decode_json) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch)  \
     X(rest) X(answer) X(conclude) X(store) X(count_bytes) X(charge) X(push)                                            \
-    X(is_elsewhere)
+    X(is_elsewhere) X(send) X(grant) X(expect_reply)
 
 struct shapes {
 #define X(type) PyTypeObject *type;
-    CLASSES(X)
+    CLASSES(X) MQTT_CLASSES(X)
 #undef X
 #define X(type, slot) Py_ssize_t type##_##slot;
-    SLOTS(X)
+    SLOTS(X) MQTT_SLOTS(X)
 #undef X
 #define X(name) PyObject *name;
     NAMES(X)
 #undef X
     PyTypeObject *deque;
+    PyObject *mqtt_names, *mqtt_topic; /* the arguments of `prepare_mqtt` */
     PyObject *append, *popleft, *zero, *nothing; /* two methods of deque, 0 and "" */
 };
 extern struct shapes shapes;
@@ -106,6 +125,11 @@ static inline bool is_exactly(PyObject *object, PyTypeObject *type)
 static inline bool is_kind_of(PyObject *object, PyTypeObject *type)
 {
     return object != NULL && type != NULL && (Py_TYPE(object)->tp_base == type || PyObject_TypeCheck(object, type));
+}
+
+static inline bool is_empty_dict(PyObject *object)
+{
+    return IS_DICT(object) && !PyDict_GET_SIZE(object);
 }
 
 /* Larger than any real count or limit, and small enough that adding two counts cannot overflow. */
@@ -192,6 +216,8 @@ struct frame {
     uint32_t seq;
     struct span name, fields, body;
     bool is_json;    /* the body is known to be valid JSON */
+    bool mqtt;       /* it was an MQTT packet, so its seq is a packet ID */
+    bool unreliable; /* it had QoS 0, so its event has the flag UNRELIABLE */
     PyObject *whole; /* the body as a bytes object if one exists, otherwise NULL */
     /* Set by `read_fields`: */
     struct span user;      /* its `at` is NULL if there is no such field */
@@ -282,7 +308,10 @@ static inline enum outcome leave(struct run *run, enum path reason)
 
 /* read_loop.c */
 PyObject *lane_run(PyObject *module, PyObject *const *args, Py_ssize_t count);
+void start_run(struct run *run, PyObject *lane, PyObject *connection);
+void finish_run(struct run *run);
 int look(struct run *run);
+enum outcome attempt(struct run *run, struct frame frame);
 enum outcome find_route(struct run *run, const struct frame *frame);
 enum outcome permitted(struct run *run, PyObject *user);
 
@@ -342,6 +371,32 @@ bool can_keep(PyObject *session, int64_t kept_bytes, int64_t kept_bytes_max);
 int keep(PyObject *session, PyObject *const *messages, size_t count, int64_t kept_bytes);
 int64_t cost_of(PyObject *message, PyObject *cost);
 PyObject *lane_release(PyObject *module, PyObject *const *args, Py_ssize_t count);
+
+/* mqtt_read.c and mqtt_write.c */
+enum { MQTT_AT_MOST_ONCE = 0x30, MQTT_AT_LEAST_ONCE = 0x32, MQTT_PUBACK = 0x40 }; /* the first bytes of packets */
+enum { MQTT_5 = 5, MQTT_LENGTH_BYTES_MAX = 4, MQTT_LENGTH_MAX = 0x0FFFFFFF };
+enum { MQTT_OPEN = 2 }; /* relay/dialects/mqtt/protocol.py */
+
+/* The objects of one MQTT connection. They are borrowed, and valid until Python code runs. */
+struct mqtt_client {
+    PyObject *output, *mqtt, *outbound, *state, *window;
+    bool has_properties;
+};
+
+/* Objects that are built from a batch on first use, and shared by its MQTT receivers. It starts zeroed. */
+struct mqtt_packets {
+    bool examined;
+    size_t body_bytes_max;
+    PyObject *topic;     /* encoded; NULL if Python must encode the batch */
+    PyObject *joined[2]; /* with QoS 0, by `has_properties` */
+};
+
+PyObject *lane_run_mqtt(PyObject *module, PyObject *const *args, Py_ssize_t count);
+PyObject *mqtt_of(PyObject *peer);
+bool find_mqtt_client(PyObject *peer, struct mqtt_client *client);
+enum outcome send_to_mqtt(const struct batch *batch, struct mqtt_packets *made, PyObject *session);
+void release_mqtt_packets(struct mqtt_packets *made);
+int acknowledge_mqtt(struct run *run, const struct receipts *receipts);
 
 /* fanout.c */
 PyObject *lane_spread(PyObject *module, PyObject *const *args, Py_ssize_t count);

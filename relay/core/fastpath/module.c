@@ -4,7 +4,7 @@
 
 #include <structmember.h>
 
-#define VERSION 8 /* must match VERSION in relay/core/fastpath/extension.py */
+#define VERSION 9 /* must match VERSION in relay/core/fastpath/extension.py */
 
 struct shapes shapes;
 
@@ -47,6 +47,14 @@ static Py_ssize_t place_of(PyTypeObject *type, const char *name)
     return place;
 }
 
+#define FIND_CLASS(type)                                                                                              \
+    if ((found.type = class_of(classes, #type)) == NULL)                                                               \
+        return NULL;
+#define FIND_SLOT(type, slot)                                                                                         \
+    if ((found.type##_##slot = place_of(found.type, #slot)) < 0)                                                       \
+        return NULL;
+#define KEEP_CLASS(type) Py_INCREF(found.type);
+
 PyDoc_STRVAR(prepare_doc,
              "prepare(classes)\n--\n\n"
              "Look up the slots of the core's classes, given by name. Until then, no object uses the fast path.");
@@ -58,26 +66,45 @@ static PyObject *prepare(PyObject *module, PyObject *classes)
         return NULL;
     }
     struct shapes found = shapes;
-#define X(type)                                                                                                       \
-    if ((found.type = class_of(classes, #type)) == NULL)                                                               \
-        return NULL;
-    CLASSES(X)
-#undef X
-#define X(type, slot)                                                                                                 \
-    if ((found.type##_##slot = place_of(found.type, #slot)) < 0)                                                       \
-        return NULL;
-    SLOTS(X)
-#undef X
+    CLASSES(FIND_CLASS)
+    SLOTS(FIND_SLOT)
     if (shapes.FastPath != NULL) {
         PyErr_SetString(PyExc_RuntimeError, "the fast path is already prepared"); /* a run may be in progress */
         return NULL;
     }
-#define X(type) Py_INCREF(found.type);
-    CLASSES(X)
-#undef X
+    CLASSES(KEEP_CLASS)
     shapes = found;
     Py_RETURN_NONE;
 }
+
+PyDoc_STRVAR(prepare_mqtt_doc,
+             "prepare_mqtt(classes, names, topic)\n--\n\n"
+             "Like prepare, for the classes of the MQTT adapter, which is loaded on demand. The dict names maps valid\n"
+             "topics to channels, and topic(channel) returns an encoded topic.");
+
+static PyObject *prepare_mqtt(PyObject *module, PyObject *args)
+{
+    PyObject *classes;
+    struct shapes found = shapes;
+    if (!PyArg_ParseTuple(args, "O!O!O", &PyDict_Type, &classes, &PyDict_Type, &found.mqtt_names, &found.mqtt_topic))
+        return NULL;
+    MQTT_CLASSES(FIND_CLASS)
+    MQTT_SLOTS(FIND_SLOT)
+    if (shapes.MqttProtocol != NULL) {
+        PyErr_SetString(PyExc_RuntimeError, "the fast path is already prepared for MQTT");
+        return NULL;
+    }
+    MQTT_CLASSES(KEEP_CLASS)
+    Py_INCREF(found.mqtt_names);
+    Py_INCREF(found.mqtt_topic);
+    shapes = found;
+    Py_RETURN_NONE;
+}
+
+PyDoc_STRVAR(run_mqtt_doc,
+             "run_mqtt(lane, connection, data, size_max)\n--\n\n"
+             "Handle the plain PUBLISH and PUBACK packets at the start of data. Return the offset of the first packet\n"
+             "that Python must handle.");
 
 PyDoc_STRVAR(run_doc,
              "run(lane, connection, data, size_max, masked)\n--\n\n"
@@ -105,6 +132,8 @@ PyDoc_STRVAR(release_doc,
 
 static PyMethodDef methods[] = {
     {"prepare", prepare, METH_O, prepare_doc},
+    {"prepare_mqtt", prepare_mqtt, METH_VARARGS, prepare_mqtt_doc},
+    {"run_mqtt", (PyCFunction)(void (*)(void))lane_run_mqtt, METH_FASTCALL, run_mqtt_doc},
     {"run", (PyCFunction)(void (*)(void))lane_run, METH_FASTCALL, run_doc},
     {"arrive", (PyCFunction)(void (*)(void))lane_arrive, METH_FASTCALL, arrive_doc},
     {"spread", (PyCFunction)(void (*)(void))lane_spread, METH_FASTCALL, spread_doc},

@@ -55,7 +55,7 @@ static bool reaches_one(PyObject *to, PyObject *skip)
     while (others < LOOKED_AT_MAX && PyDict_Next(to, &place, &session, NULL)) {
         if (session == skip)
             continue;
-        if (straight(session, 0, COUNT_MAX) != NULL)
+        if (straight(session, 0, COUNT_MAX) != NULL || (IS(session, Session) && mqtt_of(AT(session, Session, peer))))
             return true;
         others++;
     }
@@ -153,7 +153,10 @@ enum outcome publish_or_push(struct run *run, const struct frame *frame)
     enum outcome outcome = find_route(run, frame);
     if (outcome != TAKEN)
         return outcome;
-    if (AT(run->route, CachedRoute, durable) == Py_True)
+    const bool durable = AT(run->route, CachedRoute, durable) == Py_True;
+    if (frame->mqtt && (durable || AT(run->route, CachedRoute, remembered) == Py_True))
+        return leave(run, FOR_RULE);
+    if (durable)
         return publish_durable(run, frame);
     if (run->storing)
         return LEFT;

@@ -128,7 +128,7 @@ static bool is_routed(unsigned kind)
 }
 
 /* Try to handle a frame on the fast path. The frame is a copy, because this fills in its fields. */
-static enum outcome attempt(struct run *run, struct frame frame)
+enum outcome attempt(struct run *run, struct frame frame)
 {
     const unsigned kind = frame.kind;
     if (frame.flags || !is_routed(kind))
@@ -279,6 +279,25 @@ static Py_ssize_t read_frames(struct run *run, PyObject *peer, struct span data,
     return settle(run) < 0 ? -1 : (Py_ssize_t)at;
 }
 
+/* Initialize `run` for a read from `connection`. The caller has checked the types of the arguments. */
+void start_run(struct run *run, PyObject *lane, PyObject *connection)
+{
+    run->lane = lane;
+    run->connection = connection;
+    run->hub = Py_NewRef(AT(lane, FastPath, hub));
+    run->looked = false;
+    run->session = run->route = run->bucket = run->batch.to = run->batch.route = NULL;
+    run->batch.count = 0;
+    empty(&run->batch);
+}
+
+void finish_run(struct run *run)
+{
+    empty(&run->batch);
+    forget(run);
+    Py_DECREF(run->hub);
+}
+
 PyObject *lane_run(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
     if (count != 5 || !IS(args[0], FastPath) || !IS(AT(args[0], FastPath, hub), Hub) || !IS_A(args[1], Connection) ||
@@ -295,19 +314,11 @@ PyObject *lane_run(PyObject *module, PyObject *const *args, Py_ssize_t count)
     if (masked && (scratch = needed <= sizeof small ? small : PyMem_Malloc(needed)) == NULL)
         return PyErr_NoMemory();
     struct run run; /* only partly initialized, because the entries take 4 KB */
-    run.lane = args[0];
-    run.connection = args[1];
-    run.hub = Py_NewRef(AT(args[0], FastPath, hub));
-    run.looked = false;
-    run.session = run.route = run.bucket = run.batch.to = run.batch.route = NULL;
-    run.batch.count = 0;
-    empty(&run.batch);
+    start_run(&run, args[0], args[1]);
     PyObject *peer = Py_NewRef(AT(args[1], Connection, peer));
     const Py_ssize_t at = read_frames(&run, peer, data, (size_t)count_of(args[3]), scratch, json);
-    empty(&run.batch);
-    forget(&run);
+    finish_run(&run);
     Py_DECREF(peer);
-    Py_DECREF(run.hub);
     if (scratch != small)
         PyMem_Free(scratch);
     return at < 0 ? NULL : PyLong_FromSsize_t(at);

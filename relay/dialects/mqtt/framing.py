@@ -9,23 +9,24 @@ class PacketFramer:
     """An incremental packet splitter.
 
     Call ``feed`` with incoming bytes, then ``next`` until it returns None. The offsets that it returns refer to
-    ``data``. The chunks of an incomplete packet are collected in ``pieces`` and joined only once.
+    ``data``. The chunks of an incomplete packet are collected in ``pieces`` and joined only once. It needs at least
+    ``missing`` more bytes.
     """
 
-    __slots__ = ("_at", "_missing", "data", "pieces")
+    __slots__ = ("_at", "data", "missing", "pieces")
 
     def __init__(self) -> None:
         self.data = b""
         self._at = 0
         self.pieces: list[bytes] = []
-        self._missing = 0
+        self.missing = 0
 
     def feed(self, data: bytes) -> None:
         """Add received bytes."""
         if self.pieces:
             self.pieces.append(data)
-            self._missing -= len(data)
-            if self._missing > 0:
+            self.missing -= len(data)
+            if self.missing > 0:
                 return
             data = b"".join(self.pieces)
             self.pieces = []
@@ -80,6 +81,6 @@ class PacketFramer:
         """Buffer the incomplete packet until ``missing`` more bytes have arrived."""
         if self._at < len(self.data):
             self.pieces = [self.data[self._at :]]
-            self._missing = missing
+            self.missing = missing
         self.data = b""
         self._at = 0

@@ -39,7 +39,7 @@ QUICK_LEVELS: Final = 10
 """Topics with more levels are not cached, so they are validated every time."""
 MAYBE_JSON: Final = (b"", b"{", b"[")
 """The first bytes of payloads that cannot be assumed to be plain text."""
-_NAMES: Final[dict[bytes, str]] = {}
+CHANNELS_BY_TOPIC: Final[dict[bytes, str]] = {}
 """A cache of channel names by recently published topic."""
 
 
@@ -75,7 +75,7 @@ class InboundPublishes:
         if end - start < 3:
             return None
         at = start + 2 + (data[start] << 8 | data[start + 1])
-        name = _NAMES.get(data[start + 2 : at])
+        name = CHANNELS_BY_TOPIC.get(data[start + 2 : at])
         if name is None or at > end or not self._quick:
             return None
         id_, flags = 0, kinds.UNRELIABLE
@@ -112,9 +112,9 @@ class InboundPublishes:
             if properties and self.calls.wanted(name, properties):
                 return self._call(name, packet)
             if topic.count("/") < QUICK_LEVELS:
-                if len(_NAMES) >= TOPICS_KNOWN_MAX:
-                    _NAMES.clear()
-                _NAMES[topic.encode()] = name
+                if len(CHANNELS_BY_TOPIC) >= TOPICS_KNOWN_MAX:
+                    CHANNELS_BY_TOPIC.clear()
+                CHANNELS_BY_TOPIC[topic.encode()] = name
         except RelayError as error:
             self.line.rejected(error, kinds.PUBLISH, topic)
             if qos:
@@ -133,6 +133,10 @@ class InboundPublishes:
             if key:
                 fields[kinds.IDEMPOTENCY_KEY] = key
         return Message(kinds.PUBLISH, name, payload, codec, flags, self._ask(qos, packet.id), fields)
+
+    def expect_reply(self, id_: int) -> int:
+        """Register a QoS 1 publication that the C fast path has delivered. Return the ``seq`` for its reply."""
+        return self._ask(1, id_)
 
     def _call(self, name: str, packet: Publish) -> Message:
         """Convert a PUBLISH to a call and acknowledge it immediately. The response reports the outcome."""

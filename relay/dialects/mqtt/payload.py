@@ -136,7 +136,7 @@ class EncodedPublish(SharedEncoding):
     @property
     def topic(self) -> bytes:
         """The encoded topic."""
-        return _topic_bytes(self.message.name)
+        return encoded_topic(self.message.name)
 
     @property
     def qos(self) -> int:
@@ -152,7 +152,7 @@ class EncodedPublish(SharedEncoding):
         return int(self.message.get(kinds.ENDS_AT, 0))
 
     def frame(self, number: int) -> bytes:
-        topic = _topic_bytes(self.message.name)
+        topic = encoded_topic(self.message.name)
         tail = self.message.body if number != V5 else self.tail(V5)
         size = len(topic) + len(tail)
         return b"\x30%b%b%b" % (codec.SHORT[size] if size < 128 else codec.length(size), topic, tail)
@@ -200,5 +200,6 @@ def _traced(pairs: list[Any], fields: Fields) -> list[Any]:
 
 
 @lru_cache(TOPICS_KNOWN_MAX)
-def _topic_bytes(name: str) -> bytes:
+def encoded_topic(name: str) -> bytes:
+    """Return the topic of the channel ``name`` as it appears in a packet."""
     return codec.text(topic_of(name))

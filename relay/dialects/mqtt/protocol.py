@@ -73,6 +73,8 @@ REASONS_FIT: Final = 2048
 class MqttProtocol(DialectProtocol):
     """Translates between one MQTT client and the core, dispatching each packet to its handler."""
 
+    __slots__ = ("_inbound", "_outbound", "state")  # the C fast path reads these
+
     name = "mqtt"
     encode = EncodedPublish
 
@@ -81,7 +83,7 @@ class MqttProtocol(DialectProtocol):
         self.state = WAITING
         self.level = 0
         self._options = setting.listener.mqtt
-        self._frames = PacketFramer()
+        self.framer = PacketFramer()
         self._session_state = MqttSessionState()
         self.ready = self._session_state.subscriptions.ready
         self._will: tuple[float, Message] | None = None
@@ -99,7 +101,7 @@ class MqttProtocol(DialectProtocol):
     def receive(self, data: bytes) -> Iterable[Message]:
         """Parse incoming bytes. On a WebSocket, packets need not be aligned with messages."""
         # Fast path: exactly one simple PUBLISH, which is how small ones usually arrive.
-        if self.state == OPEN and not self._frames.pieces and len(data) > 3 and data[0] in PUBLICATIONS:
+        if self.state == OPEN and not self.framer.pieces and len(data) > 3 and data[0] in PUBLICATIONS:
             size, start = data[1], 2
             if size > 127:
                 size, start = (size & 127 | data[2] << 7, 3) if 0 < data[2] < 128 else (0, 0)
@@ -111,7 +113,7 @@ class MqttProtocol(DialectProtocol):
 
     def _packets(self, data: bytes) -> Iterator[Message]:
         """Handle every packet that ``data`` completes, and yield the resulting messages."""
-        frames = self._frames
+        frames = self.framer
         frames.feed(data)
         try:
             while self.state != CLOSED and (found := frames.next(self.frame_bytes_max)) is not None:

@@ -132,7 +132,7 @@ class Side:
         vars(core)["memory"] = self.memory
         if not compiled:
             core.gate.lane = None
-        listener = Listener(address="tcp:0", protocols=("relay", "websocket"), name="test")
+        listener = Listener(address="tcp:0", protocols=("relay", "websocket", "mqtt"), name="test")
         listener_context = ListenerContext(
             listener, core.gate, core.flusher, core.hub.wheel, core.clock, config.limits, config.timing, config.slow
         )
@@ -168,13 +168,13 @@ class Side:
         """Open another connection, ready for a hello."""
         protocol = self.factory.buildProtocol(CLIENT)
         assert protocol is not None
-        transport = (Joining if form == "joined" else WireTransport)(CLIENT)
+        transport = (Joining if form.startswith("joined") else WireTransport)(CLIENT)
         transport.protocol = protocol
         protocol.makeConnection(transport)
         self.transports.append(transport)
         if form == "browser":
             transport.feed(request_head(subprotocol=kinds.SUBPROTOCOL_JSON))
-        elif form != "json":
+        elif not form.endswith(("json", "mqtt")):
             transport.feed(request_head() if form == "ws" else kinds.PREFACE)
         transport.take()
 

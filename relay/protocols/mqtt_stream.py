@@ -1,0 +1,76 @@
+"""Passes the input of MQTT connections over TCP, TLS and Unix sockets to the C fast path.
+
+The module is imported for the first such connection, so that other nodes do not load the MQTT adapter.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from relay.core.fastpath import extension
+from relay.core.sessions.admission import ConnectionAdmission
+from relay.dialects.inflight import InflightWindow
+from relay.dialects.mqtt.inbound import CHANNELS_BY_TOPIC, InboundPublishes
+from relay.dialects.mqtt.outbound import OutboundPublishes
+from relay.dialects.mqtt.payload import encoded_topic
+from relay.dialects.mqtt.protocol import MqttProtocol
+from relay.dialects.mqtt.session_state import MqttSessionState
+from relay.dialects.mqtt.subscriptions import DeliveryOptions, Subscriptions
+from relay.protocols.dialect_output import StreamOutput
+from relay.protocols.stream import DialectStreamProtocol
+
+if TYPE_CHECKING:
+    from relay.protocols.listener_context import ListenerContext
+    from relay.protocols.peer import Peer
+
+
+class MqttStreamProtocol(DialectStreamProtocol):
+    """Lets the fast path handle the packets at the start of each read. ``MqttProtocol`` gets the rest."""
+
+    __slots__ = ("_fast_path", "_framer", "_missing", "_size_max")
+
+    def __init__(self, listener_context: ListenerContext, peer: Peer, dialect: MqttProtocol) -> None:
+        super().__init__(listener_context, peer, dialect)
+        gate = listener_context.gate
+        self._fast_path = gate.lane if isinstance(gate, ConnectionAdmission) else None
+        self._framer = dialect.framer
+        # These copy the adapter's state. Reading it from there would cause several cache misses for each packet.
+        self._missing = 0
+        self._size_max = 0
+        """The packet size limit, or 0 if the next byte cannot be passed to the fast path."""
+
+    def dataReceived(self, data: bytes) -> None:
+        # The fast path starts at a packet boundary, so first complete the packet that the last read ended in.
+        while 0 < self._missing < len(data):
+            rest, data = data[: self._missing], data[self._missing :]
+            self._receive_in_python(rest)
+        if self._size_max and self.connection is not None:
+            try:
+                at = extension.run_mqtt(self._fast_path, self.connection, data, self._size_max)
+            except Exception:  # noqa: BLE001 - a bug must not reach the reactor
+                self.broken()
+                return
+            if at == len(data):
+                return
+            data = data[at:]
+        self._receive_in_python(data)
+
+    def _receive_in_python(self, data: bytes) -> None:
+        super().dataReceived(data)
+        usable, framer = self._fast_path is not None and not self.peer.ended, self._framer
+        self._missing = framer.missing if usable and framer.pieces else 0
+        self._size_max = self.dialect.frame_bytes_max if usable and not framer.pieces else 0
+
+
+if extension.prepare_mqtt is not None:
+    extension.prepare_mqtt(
+        {
+            each.__name__: each
+            for each in (
+                StreamOutput, MqttProtocol, InboundPublishes, OutboundPublishes, MqttSessionState, InflightWindow,
+                Subscriptions, DeliveryOptions,
+            )
+        },
+        CHANNELS_BY_TOPIC,
+        encoded_topic,
+    )  # fmt: skip

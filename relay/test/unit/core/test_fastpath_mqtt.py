@@ -1,0 +1,210 @@
+"""Compares MQTT on the fast path (``mqtt_read.c`` and ``mqtt_write.c``) with the Python path."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+from relay.config import Config, Limits
+from relay.dialects.mqtt import codec
+from relay.dialects.mqtt.codec import Reader
+from relay.dialects.mqtt.packets import PUBACK
+from relay.dialects.mqtt.protocol import MqttProtocol
+from relay.test.support.fixtures.mqtt import V3, V5, Published, ack, connect, packet_in, publish, subscribe, unsubscribe
+from relay.test.support.models.fastpath_twins import Client, Side, Twins, slots_of
+from relay.test.unit.core.test_fastpath import LaneCase, asking
+from relay.wire import kinds
+from relay.wire.message import Message
+
+PAYLOADS = (
+    b"", b"text", "gr\xfc\xdf".encode(), b"\xff", b"a\0", b'{"a": [1, 2]} ', b"[]", b"[", b"{} x", b'["\xff"]', b"1",
+    b" {}", b"[" * 40 + b"]" * 40, b"x" * 119, b"x" * 200, b"x" * 5000, b"x" * 17_000,
+)  # fmt: skip
+TOPICS = ("room", "room", "room", "a/b", "a/b.c", "gr\xfc\xdf", "quiet", "kept", "safe", "last", "lossy", "$x", "a/+")
+FILTERS = ("room", "a/#", "#", "+", "quiet", "safe", "$share/g/a/b")
+
+
+def adapter_state(side: Side) -> list[Any]:
+    """Return the part of each MQTT connection's state that the C code changes."""
+    found = []
+    for connection in side.core.gate.connections:
+        mqtt = connection.peer.machine
+        if isinstance(mqtt, MqttProtocol) and mqtt.level:
+            state = mqtt._session_state
+            window = {name: getattr(state.window, name) for name in slots_of(type(state.window)) if name != "_waiting"}
+            found.append((window, state.asked, mqtt._inbound._asked, state.subscriptions.ready, mqtt.framer.pieces))
+    return found
+
+
+class Device(Client):
+    """An MQTT client of both nodes. ``packets`` has what it has received."""
+
+    def __init__(self, twins: Twins, level: int = V3, form: str = "joined mqtt", **options: Any) -> None:
+        twins.both(lambda side: side.connect(form))
+        super().__init__(twins, form, len(twins.clients))
+        twins.clients.append(self)
+        self.level = level
+        self.packets: list[Any] = []
+        self.write(connect(f"device{self.number}", level, **options))
+        assert self.read()[0][0] == 0x20
+
+    def write(self, *packets: bytes, step: int = 0) -> int:
+        """Send packets in one read, and return how many were routed in Python on the compiled node."""
+        compiled, pure = self.twins.sides
+        before = compiled.routed
+        self.feed(b"".join(packets), step)
+        self.twins.agree()
+        assert adapter_state(compiled) == adapter_state(pure)
+        return compiled.routed - before
+
+    def subscribe(self, topic: str, options: int = 0) -> None:
+        self.write(subscribe(1, topic, options=options, level=self.level))
+        self.read()
+
+    def read(self) -> list[Any]:
+        packets, self.packets = self.packets, []
+        return packets
+
+    def hear(self, data: bytes) -> None:
+        reader = Reader(data)
+        while reader.at < reader.end:
+            first = reader.number(1)
+            self.packets.append(packet_in(first, Reader(reader.take(reader.length())), self.level))
+
+
+class MqttTests(LaneCase):
+    def pair(self, qos: int, level: int = V3, **options: Any) -> tuple[Device, Device]:
+        """Return a publisher and a subscriber, after Python has validated the topic ``room``."""
+        sender, receiver = Device(self.twins, level), Device(self.twins, level, **options)
+        sender.write(publish("room", level=level))
+        receiver.subscribe("room", qos)
+        return sender, receiver
+
+    def forbid_python(self) -> None:
+        """Fail if the compiled node's MQTT adapter reads or writes a packet."""
+        for connection in self.twins.sides[0].core.gate.connections:
+            if connection.peer.machine is not None:
+                vars(connection.peer.machine).update(receive=self.fail, send=self.fail)
+
+    def test_plain_packets_stay_in_compiled_code(self) -> None:
+        for level in (V3, V5):
+            for published, granted in ((0, 0), (0, 1), (1, 0), (1, 1), (1, 2)):
+                self.meet()
+                sender, receiver = self.pair(granted, level)
+                self.forbid_python()
+                self.assertEqual(sender.write(*(publish("room", b"x", published, n, level=level) for n in (7, 8))), 0)
+                qos = min(published, granted)
+                self.assertEqual(receiver.read(), [Published("room", b"x", qos, id=n * qos) for n in (1, 2)])
+                self.assertEqual(sender.read(), [(PUBACK, 7, 0), (PUBACK, 8, 0)] * published)
+                receiver.write(ack(PUBACK, 2), ack(PUBACK, 1), ack(PUBACK, 1))
+
+    def test_publications_cross_protocols(self) -> None:
+        sender, receiver = self.pair(1)
+        self.bob.send(asking(kinds.SUBSCRIBE, "room"))
+        self.bob.take()
+        self.assertEqual(sender.write(publish("room", b"{}"), publish("room", b"a", 1, 1), publish("room", b"\0")), 0)
+        self.assertEqual(
+            [(each.codec, each.flags) for each in self.bob.take()],
+            [(kinds.JSON, kinds.UNRELIABLE), (kinds.TEXT, 0), (kinds.RAW, kinds.UNRELIABLE)],
+        )
+        receiver.read()
+        self.forbid_python()
+        self.assertEqual(self.ann.send(Message(kinds.PUBLISH, "room", b"native")), 0)
+        self.assertEqual(receiver.read(), [Published("room", b"native", 1, id=2)])
+
+    def test_mqtt_5_reports_missing_subscribers(self) -> None:
+        sender, receiver = self.pair(0, V5)
+        self.bob.send(asking(kinds.UNSUBSCRIBE, "room"))
+        receiver.write(unsubscribe(2, "room", level=V5))
+        self.assertEqual(sender.write(publish("room", b"x", 1, 9, level=V5)), 0)
+        self.assertEqual(sender.read(), [(PUBACK, 9, 0x10)])
+
+    def test_full_window_queues_messages(self) -> None:
+        sender, receiver = self.pair(1, V5, properties={codec.RECEIVE_MAX: 2})
+        for number in range(1, 4):
+            sender.write(publish("room", b"x", 1, number, level=V5))
+        self.assertEqual([each.id for each in receiver.read()], [1, 2])
+        receiver.write(ack(PUBACK, 1))
+        self.assertEqual([each.id for each in receiver.read()], [3])
+
+    def test_packet_ids_wrap_and_skip_those_in_use(self) -> None:
+        sender, receiver = self.pair(1)
+        sender.write(publish("room", b"x", 1, 1))
+        for side in self.twins.sides:
+            *_, last = side.core.gate.connections
+            vars(last.peer.machine)["_session_state"].window._last = 0xFFFE
+        sender.write(publish("room", b"x", 1, 2), publish("room", b"x", 1, 3))
+        self.assertEqual([each.id for each in receiver.read()], [1, 0xFFFF, 2])
+
+    def test_fast_path_continues_after_a_split_packet(self) -> None:
+        sender, receiver = self.pair(0)
+        data = publish("room", b"x" * 200) * 5
+        for cut in (1, 2, 3, 100):
+            self.assertEqual(sender.write(data[:cut]) + sender.write(data[cut:]), 1)
+            self.assertEqual(len(receiver.read()), 5)
+
+    def test_malformed_packets_close_the_connection(self) -> None:
+        for level, packet in (
+            (V3, b"\x30\x86\x00\0\4room"), (V3, b"\x30\x05\0\4roo"), (V3, b"\x30\x01\0"), (V3, b"\x32\x08\0\4room\0\0"),
+            (V3, b"\x32\x07\0\4room\1"), (V5, b"\x30\x06\0\4room"), (V3, b"\x40\x02\0\0"), (V3, b"\x40\x01\1"),
+            (V3, b"\x30\xff\xff\xff\xff\1"), (V3, publish("room", b"x" * 5000)),
+        ):  # fmt: skip
+            self.meet(config=Config(limits=Limits(frame_bytes_max=4096)))
+            sender, receiver = self.pair(0, level)
+            good = publish("room", b"x", level=level)
+            sender.write(good, packet, good)
+            self.assertEqual(len(receiver.read()), 1, packet)
+            self.assertTrue(self.twins.sides[0].transports[sender.number].ended, packet)
+
+    def test_corrupted_packets(self) -> None:
+        random = Random(1)
+        for round_ in range(60):
+            if round_ % 10 == 0:
+                self.meet()
+                self.pair(1)
+            level = random.choice((V3, V5))
+            packets = publish("room", b"[1]", 1, 1, level=level), ack(PUBACK, 1), publish("room", b"x", level=level)
+            data = bytearray(b"".join(packets))
+            data[random.randrange(len(data))] = random.choice((0, 1, 0x80, 0xFF, random.randrange(256)))
+            Device(self.twins, level).write(bytes(data))
+
+    def test_random_traffic(self) -> None:
+        for seed in range(12):
+            self.meet("browser" if seed % 2 else "tcp", config=Config(limits=Limits(frames_per_s_max=seed % 3 * 300)))
+            self.run_randomly(Random(seed))
+
+    def run_randomly(self, random: Random) -> None:
+        kinds_of_client: list[dict[str, Any]] = [
+            {}, {"form": "mqtt"}, {"level": V5}, {"clean": False},
+            {"level": V5, "properties": {codec.RECEIVE_MAX: 3}}, {"level": V5, "properties": {codec.PACKET_MAX: 210}},
+        ]  # fmt: skip
+        devices = [Device(self.twins, **each) for each in kinds_of_client]
+        self.ann.send(asking(kinds.SUBSCRIBE, random.choice(("room", "a.*"))))
+        for _ in range(120):
+            device, choice = random.choice(devices), random.random()
+            level = device.level
+            if choice < 0.15:
+                options = random.randrange(3) | (random.choice((0, 0, 4, 8)) if level == V5 else 0)
+                topic = random.choice(FILTERS[: random.choice((-1, -1, -1, len(FILTERS)))])
+                device.write(subscribe(1, topic, options=options & 3 if "$" in topic else options, level=level))
+            elif choice < 0.2:
+                device.write(unsubscribe(1, random.choice(FILTERS), level=level))
+            elif choice < 0.4:
+                device.write(*(ack(PUBACK, each.id) for each in device.read() if getattr(each, "qos", 0) == 1))
+            elif choice < 0.45:
+                action = random.choice(("pauseProducing", "resumeProducing", "resumeProducing"))
+                for side in self.twins.sides:
+                    if producer := side.transports[device.number].producer:
+                        getattr(producer, action)()
+            elif choice < 0.5:
+                self.twins.both(lambda side: side.core.store())
+            elif choice < 0.6:
+                fields = random.choice((None, {kinds.METADATA: {"a": "b"}}))
+                self.ann.send(*[Message(kinds.PUBLISH, "room", b"x", seq=random.randrange(2), fields=fields)] * 2)
+            else:
+                packets = [
+                    publish(topic, random.choice(PAYLOADS), qos, random.randrange(1, 0x10000), level=level)
+                    for topic, qos in [(random.choice(TOPICS), random.choice((0, 0, 1, 1, 1, 2))) for _ in range(2)]
+                    for _ in range(random.randrange(4))
+                ]
+                device.write(*packets, step=random.choice((0, 0, 0, 300)))
