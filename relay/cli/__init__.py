@@ -1,6 +1,7 @@
 """The ``relay`` command line.
 
-``main`` lists the commands and imports each on demand. Most have one module that declares their options and a ``*_run``
-module with the implementation, which keeps ``--help`` fast. ``admin`` generates commands from the admin API's
-operations. ``output``, ``progress`` and ``exit_codes`` are shared helpers.
+``main`` lists the commands and imports each on demand. Most commands are split into two modules: one declares the
+options, and a ``*_run`` module contains the implementation. ``--help`` is fast because it does not import the
+implementation. ``admin`` generates commands from the admin API's operations. ``output``, ``progress`` and
+``exit_codes`` are shared helpers.
 """

@@ -1,8 +1,8 @@
 """Generates commands from the admin API's operations, so that ``relay session list`` runs ``session.list``.
 
 Request fields become options. A field with the same name as the command group becomes a positional argument instead,
-like ``session`` in ``relay session end ID``. A field that clashes with a connection option gets the prefix ``--of-``,
-as in ``--of-user ann``.
+like ``session`` in ``relay session end ID``. If a field has the same name as one of the connection options, such as
+``--user``, its option gets the prefix ``--of-``, as in ``--of-user ann``.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def _option(key: str, field: inspect.Field) -> click.Option:
 def everything(*nouns: click.Group) -> click.Group:
     """Build the ``relay admin`` group, which has every operation except those that send messages.
 
-    The command groups in ``nouns`` are reused.
+    ``nouns`` contains command groups that have already been built, which are added instead of being built again.
     """
     about = "Run any operation of the admin API. To send messages, use `relay publish`, `push` or `call`."
     built = click.Group("admin", help=about)

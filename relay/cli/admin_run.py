@@ -17,7 +17,7 @@ TIME: Final = "_at_ms"
 """The suffix of timestamp fields."""
 
 NOTHING: Final = {"live": "nothing changes at once", "restart": "nothing needs a restart"}
-"""The text to print when a list is empty, for lists where the default "no NAME" would be unclear."""
+"""The text to print for an empty list, by field name. For these fields, the default "no NAME" would be unclear."""
 
 FOLLOW_S: Final = 3600.0
 """The timeout after which a streaming operation is restarted. The node may have a shorter limit."""

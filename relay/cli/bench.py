@@ -27,7 +27,10 @@ DIALECTS = {"binary": "relay", "json": "relay-json"}
 RAFT = "raft"
 ENGINE = "engine"
 CLUSTER_SHARE = 0.4
-"""The fraction of ``--seconds`` given to each of the ten measurements in a cluster round."""
+"""The duration of each measurement of ``relay bench cluster``, as a fraction of ``--seconds``.
+
+Each round consists of ten measurements.
+"""
 FIGURES = ("history", "recovery", "queues", "api", "proxy", "rooms", "turn", "tunnel", "files", "cluster", "dialects")
 """The workloads that are measured in this process instead of by a load generator.
 
@@ -86,9 +89,9 @@ def bench(
 ) -> None:  # fmt: skip
     """Run WORKLOAD against a node, and measure throughput, latency and CPU time.
 
-    Without --url, a node is started, on its own CPU core if there are at least two. The transports "secure" and "udps"
-    are TCP and UDP with the secure channel. With --url, set RELAY_CA to the CA's PEM file for tls and quic, and
-    RELAY_KCP_KEY to the key for kcp.
+    Without --url, this starts a node, and gives it its own CPU core if the machine has at least two. The transports
+    "secure" and "udps" are TCP and UDP with the secure channel. To use --url with tls or quic, set RELAY_CA to the CA's
+    PEM file. To use it with kcp, set RELAY_KCP_KEY to the key.
 
     The workloads history, recovery, queues, api, proxy, rooms, tunnel and files use only --reactor, --seconds and
     --json.

@@ -201,7 +201,8 @@ def serve(**options: Any) -> None:
     RELAY_FROM_METADATA (JSON) in its environment. Its standard output is the reply. If it exits with a non-zero status,
     the caller gets an error containing its standard error.
 
-    A single argument is run by the shell. Several are run as a program and its arguments; put -- before them.
+    If COMMAND is a single argument, the shell runs it. If it is several arguments, the first is the program to run; put
+    -- before them.
     """
     _run("serve", options)
 

@@ -31,7 +31,7 @@ from relay.node.key_files import KnownKeys, read_identity
 from relay.wire.names import is_pattern
 
 OUTPUT_BYTES_MAX: Final = 8_388_608
-"""The limit on a shell command's standard output, which protects against running out of memory."""
+"""The maximum size of a shell command's standard output. The limit prevents running out of memory."""
 STDERR_BYTES_SHOWN: Final = 1000
 EARLIER: Final = " before, with the same key"
 COMMAND_FAILED: Final = 1000
@@ -48,7 +48,10 @@ def run(name: str, options: Options) -> int:
 
 
 def run_command(command: Command, options: Options, endless: bool = False, loop: Loop | None = None) -> int:
-    """Connect, run ``command``, disconnect and return the exit status. If ``endless``, Ctrl-C counts as success."""
+    """Connect, run ``command``, disconnect and return the exit status.
+
+    ``endless`` means that the command runs until it is interrupted, so Ctrl-C counts as success.
+    """
     # The command reports the end of a subscription itself.
     logging.getLogger("relay.client").addFilter(lambda record: "has ended" not in record.getMessage())
     try:

@@ -50,7 +50,8 @@ class _Readiness(msgspec.Struct):
 def page_of(url: str, port: int | None = None) -> str:
     """Return the HTTP base URL for a node address. Raises ``ConfigError``.
 
-    A TCP address keeps its port, because a stream listener redirects HTTP requests to the web listener.
+    For a ``tcp://`` address, the same port is used. That works because a node's TCP listener redirects HTTP requests to
+    its web listener.
     """
     parts = urlsplit(url)
     scheme = SCHEMES.get(parts.scheme)

@@ -41,7 +41,7 @@ def _seconds(context: click.Context, parameter: click.Parameter, text: str) -> i
 @click.option("--expires", "lifetime_s", required=True, callback=_seconds, metavar="TIME",
               help="Time until members that use this token must leave, such as 12h or 30d.")  # fmt: skip
 def token(file: str, lifetime_s: int) -> None:
-    """Print a join token, with which a node joins as a non-voting member without knowing the cluster's secret."""
+    """Print a join token, which lets a node join as a non-voting member without knowing the cluster's secret."""
     from relay.cluster.membership.join_tokens import ID_BYTES, make_token
     from relay.config.loader.load import load
 

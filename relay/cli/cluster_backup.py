@@ -1,4 +1,4 @@
-"""The ``relay cluster`` commands for disasters: ``backup``, ``verify``, ``restore`` and ``recover``."""
+"""The ``relay cluster`` commands for disaster recovery: ``backup``, ``verify``, ``restore`` and ``recover``."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from relay.cli.client import connection
 def backup(**options: Any) -> None:
     """Download all replicated data from one node of a running cluster to TARGET, and verify it.
 
-    The backup contains everything that any node acknowledged before it began. If TARGET is a directory, the backup gets
-    a timestamped name in it. An existing backup is replaced only once the new one is complete.
+    The backup contains everything that any node acknowledged before the backup began. If TARGET is a directory, the
+    backup gets a timestamped name in it. An existing backup is replaced only once the new one is complete.
     """
     from relay.cli.cluster_backup_run import run_backup
 
@@ -43,8 +43,9 @@ def verify(file: str, as_json: bool) -> None:
 def restore(file: str, data: str, as_json: bool) -> None:
     """Restore BACKUP into a new cluster of any size.
 
-    Run this for one voter, before its first start; DATA is its empty data directory. Then start all nodes. They report
-    ready once the cluster has imported the backup. Every channel starts a new epoch.
+    Run this on one voting node, before that node starts for the first time. DATA is its empty data directory. Then
+    start all nodes. They report that they are ready once the cluster has imported the backup. Every channel's history
+    starts a new epoch, which tells clients that their saved positions are no longer valid.
     """
     from relay.cli.cluster_backup_run import run_restore
 
@@ -57,9 +58,9 @@ def restore(file: str, data: str, as_json: bool) -> None:
 def recover(data: str, as_json: bool) -> None:
     """Start over from one surviving node, after a majority of the voters has been lost for good.
 
-    DATA is the survivor's data directory, and the node must be stopped. It leaves the old cluster, and founds a new one
-    with its data at the next start: as the only voter, or together with empty nodes. Writes that had not reached it are
-    lost, so every channel starts a new epoch.
+    DATA is the survivor's data directory, and the node must be stopped. The node leaves the old cluster. When it next
+    starts, it creates a new cluster from its own data, either as the only voter or together with nodes that have no
+    data. Any writes that had not reached this node are lost, so every channel's history starts a new epoch.
     """
     from relay.cli.cluster_backup_run import run_recover
 

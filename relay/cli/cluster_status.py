@@ -20,7 +20,7 @@ from relay.client.aio import Client
 
 AGAIN_S = 0.5
 GRID_NODES_MAX = 8
-"""The table of links is omitted for larger clusters."""
+"""The largest number of nodes for which the table of links is printed."""
 
 
 def run(wait_s: float, options: Options) -> int:

@@ -32,8 +32,8 @@ def config() -> None:
 def check(file: str, as_json: bool) -> int:
     """Report every error in the configuration FILE, and exit with 2 if there are any.
 
-    This also reads certificates, imports plugins, and tests directories and ports. Problems that may be gone when the
-    node starts, such as a port in use, are reported as notes.
+    This also reads certificates, imports plugins, and tests directories and ports. Some problems, such as a port that
+    is in use, may no longer exist when the node starts. Those are reported as notes instead of errors.
     """
     from relay.cli.config_check import examine
 
@@ -131,7 +131,7 @@ def _read_password(from_stdin: bool) -> str:
 def tree(value: Config) -> Any:
     """Convert a configuration to plain data, as a file would hold it.
 
-    A reference to a secret is reduced to the one field that is set.
+    A secret is written as a mapping that contains only the field that is set, such as ``{file: PATH}``.
     """
     return _trimmed(msgspec.to_builtins(value))
 

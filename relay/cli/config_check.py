@@ -21,7 +21,9 @@ from relay.node.plugins import add_config_directory_to_path, load_plugins
 
 
 def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]]:
-    """Return the configuration's errors and notes. Notes are warnings, and are collected only if there are no errors.
+    """Return the configuration's errors and notes.
+
+    Notes are warnings. They are collected only if there are no errors.
     """
     try:
         config, found, places, _ = review(file, environ)
@@ -41,7 +43,11 @@ def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]
 
 
 def conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
-    """Return the errors that ``examine`` finds in the settings themselves, ignoring secrets that are not available."""
+    """Return an error message for each conflict between the settings.
+
+    Unlike ``examine``, this does not check plugins, directories or ports, and it ignores secrets that are not
+    available.
+    """
     config, _, places, _ = review(file, environ)
     return [each for each in problems(config) if not any(follows(each, one) for one in places)]
 

@@ -137,7 +137,7 @@ def _text(shape: inspect.StructType) -> str:
 
 
 def _title(paths: list[str]) -> str:
-    """Return a section's title, which is the shallowest path at which it occurs.
+    """Return a section's title, which is the least deeply nested of the ``paths`` at which it occurs.
 
     Paths under ``auth`` are preferred, so that permissions are listed there.
     """

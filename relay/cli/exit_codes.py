@@ -33,7 +33,7 @@ HINTS: Final = {
     "Connection refused": "is the node running, and is this its port?",
     "ConnectionResetError": "does the node have TLS at this port?",
 }
-"""Hints to append to connection errors that end with these texts."""
+"""Maps the ending of a connection error's message to a hint that is appended to the message."""
 
 
 def exit_status(error: RelayError) -> int:

@@ -22,7 +22,10 @@ from relay.errors import RelayError
 from relay.wire.files import STORE
 
 POLL_S: Final = 60.0
-"""How often to poll for stored files. A notification about a new file can be lost when a session ends."""
+"""How often to poll for stored files.
+
+Polling is needed because the notification about a new file can be lost when a session ends.
+"""
 LINGER_S: Final = 0.1
 """How long to wait before exiting, so that the file's sender receives the last reply."""
 

@@ -66,8 +66,8 @@ channels:
 def init(file: str) -> None:
     """Write a starter configuration to FILE (by default relay.yaml), and print the next steps.
 
-    The file has a new secret for tokens, and API keys for a back end and an operator, which are printed only once. It
-    always uses the ports 8080 and 8000.
+    The file contains a new secret for signing tokens. It also sets up two API keys, one for a back end and one for an
+    operator. The keys are printed only once. The configuration always uses the ports 8080 and 8000.
     """
     path = Path(file)
     if path.suffix not in (".yaml", ".yml"):

@@ -1,5 +1,7 @@
-"""``relay key``: manages node and client keys for the secure channel (docs/integrations/secure-channel.md), and HTTP
-API keys."""
+"""``relay key``: manages API keys, and the node and client keys for the secure channel.
+
+See ``docs/integrations/secure-channel.md``.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,12 @@
 """Writes command results to standard output, escaping untrusted text for terminals.
 
-``show_result`` prints one result. ``Output`` is for queue messages, which must not be acknowledged until a reader has
-them. It waits for a slow reader asynchronously, because blocking the event loop would lose the session.
+``show_result`` prints one result. ``Output`` prints queue messages, which must not be acknowledged until the program
+that reads the output has received them. It waits for a slow reader asynchronously, because the session would time out
+if the event loop were blocked.
 
-On a pipe, ``Output`` also waits until the line has been read. Otherwise a thousand messages could be acknowledged while
-they sit in the pipe's buffer, even though ``head -1`` shows only the first.
+If standard output is a pipe, ``Output`` also waits until each line has been read from it. Otherwise, a command piped to
+``head -1`` could acknowledge a thousand messages that are still in the pipe's buffer, although only the first is ever
+shown.
 """
 
 from __future__ import annotations
@@ -26,16 +28,19 @@ from relay.errors import RelayError
 from relay.util.backoff import Backoff
 
 PIECE_BYTES: Final = 512
-"""A writable pipe accepts this many bytes without blocking (POSIX PIPE_BUF)."""
+"""The number of bytes that can be written to a writable pipe without blocking (POSIX PIPE_BUF)."""
 TURNS: Final = 20
-"""The number of loop iterations to poll without sleeping. A reader that is already waiting needs no more."""
+"""How many event loop iterations to poll for before starting to sleep between polls.
+
+That is long enough for a reader that is already waiting to read the line.
+"""
 PAUSE_S_MIN: Final = 0.0005
 PAUSE_S_MAX: Final = 0.05
 
 
 _CONTROLS: Final = (*range(0x20), *range(0x7F, 0xA0))
 IN_TEXT: Final = {code: f"\\x{code:02x}" for code in _CONTROLS if chr(code) not in "\t\n"}
-"""Escapes control characters, so that untrusted text cannot manipulate the terminal."""
+"""A translation table that escapes control characters, so that untrusted text cannot manipulate the terminal."""
 IN_JSON: Final = {code: f"\\u{code:04x}" for code in _CONTROLS}
 
 
@@ -65,7 +70,7 @@ def show_result(as_json: bool, result: dict[str, Any], line: str) -> None:
 
 
 def one_line(text: str) -> str:
-    """Escape line breaks on a terminal, so that untrusted text cannot forge another line."""
+    """Escape line breaks on a terminal, so that untrusted text cannot appear to be a separate line of output."""
     return text.replace("\r", "\\r").replace("\n", "\\n") if sys.stdout.isatty() else text
 
 

@@ -11,9 +11,9 @@ from relay.config.quantities import quantity
 
 
 class FiniteRange(click.FloatRange):
-    """A ``click.FloatRange`` that also rejects ``nan`` and ``inf``, and accepts units as settings do.
+    """A ``click.FloatRange`` that also rejects ``nan`` and ``inf``, and accepts unit suffixes like settings do.
 
-    The unit comes from the parameter's name: ``timeout_s`` accepts ``2m``.
+    The parameter's name determines which units it accepts. For example, ``timeout_s`` accepts ``2m`` for two minutes.
     """
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:

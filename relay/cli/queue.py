@@ -34,7 +34,7 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:
 def queue() -> None:
     """Enqueue and consume messages, and manage queues and their dead letters.
 
-    A queue keeps each message until a consumer acknowledges it. "$inbox" is your user's own queue.
+    A queue keeps each message until a consumer acknowledges it. The name "$inbox" refers to your user's own queue.
     """
 
 
@@ -76,8 +76,8 @@ def enqueue(**options: Any) -> None:
 def consume(**options: Any) -> None:
     """Print and acknowledge the messages of QUEUE, or run COMMAND for each.
 
-    The command gets the body on standard input, and the same environment variables as with "relay serve". Exit status 0
-    acknowledges the message; any other returns it to the queue for redelivery.
+    The command gets the body on standard input, and the same environment variables as with "relay serve". If it exits
+    with status 0, the message is acknowledged. Otherwise, the message is returned to the queue for redelivery.
     """
     _run("consume", options)
 

@@ -1,7 +1,7 @@
 """Declares the ``relay raft`` commands, which manage a cluster's Raft membership and its key-value store.
 
-Their implementation is in ``raft_run``. They need permission to call ``$raft.…``. By default (``cluster.api: local``),
-local clients on a plain stream listener have that permission.
+Their implementation is in ``raft_run``. The commands need permission to call ``$raft.…``. By default (``cluster.api:
+local``), a client has that permission if it connects from the node's own host to a plain stream listener.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ def raft() -> None:
 
 @raft.group()
 def member() -> None:
-    """Change the cluster's membership. This runs on the leader, so pass --url for each node that might be it."""
+    """Change the cluster's membership.
+
+    Changes must be made on the leader, so pass --url once for each node that might be the leader.
+    """
 
 
 def _run(name: str, options: dict[str, Any]) -> NoReturn:
@@ -120,7 +123,10 @@ def delete(**options: Any) -> None:
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many changes.")
 @connection
 def watch(**options: Any) -> None:
-    """Print changes to keys that start with PREFIX (by default all keys). None are missed across reconnects."""
+    """Print changes to keys that start with PREFIX (by default all keys).
+
+    No changes are missed if the connection is lost and restored.
+    """
     _run("watch", options)
 
 

@@ -14,7 +14,7 @@ from relay.cli.exit_codes import USAGE
 from relay.util.atomic_write import PRIVATE_MODE, atomic_write
 
 WEB_PORT: Final = 80
-"""The offset of the web port from the TCP client port."""
+"""The number that is added to a node's TCP client port to get its web port."""
 SECRET_FILE: Final = "cluster-secret"
 SECRET_BYTES: Final = 32
 

@@ -18,7 +18,7 @@ from relay.cluster.kv.state import RESERVED
 from relay.errors import ConnectionClosed, DeadlineExceeded, RelayError, Unavailable
 
 WATCH_S: Final = 300.0
-"""The timeout after which a watch is restarted from its last revision."""
+"""The timeout of one watch request. The watch then continues from the last revision with a new request."""
 AGAIN_S: Final = 0.2
 
 Answer = dict[str, Any]
@@ -44,7 +44,7 @@ async def ask(client: Client, name: str, **arguments: Any) -> Answer:
 
 
 def guarded(command: Command) -> Command:
-    """Wrap a write command so that an error with an unknown outcome gives the exit status ``UNKNOWN``."""
+    """Wrap a write command so that it exits with the status ``UNKNOWN`` if the write may or may not have happened."""
 
     async def write(client: Client, options: Options) -> int:
         try:

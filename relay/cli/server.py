@@ -1,7 +1,7 @@
 """``relay run``: runs a node in the foreground.
 
-The node runs under twistd's application runner, inside this process. Signals, logging and exit statuses are therefore
-those of ``twistd --nodaemon relay``, and no ``twistd`` script has to be on the PATH.
+The node runs under twistd's application runner, inside this process. Signals, logging and exit statuses therefore work
+as they do with ``twistd --nodaemon relay``, and no ``twistd`` script has to be on the PATH.
 """
 
 from __future__ import annotations

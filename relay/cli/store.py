@@ -29,9 +29,9 @@ from relay.store.sqlite.tools.repair import repair as repair_file
 def store() -> None:
     """Inspect, back up and repair the SQLite store of a node.
 
-    FILE is the database file or the node's data directory. check, dump and backup are safe while the node runs; the
-    other commands require it to be stopped. The exit status is 1 if the store is damaged, and 2 if it is missing or in
-    use.
+    FILE is the database file or the node's data directory. The commands "check", "dump" and "backup" are safe while the
+    node runs. For the others, the node must be stopped. The exit status is 1 if the store is damaged, and 2 if it is
+    missing or in use.
     """
 
 
@@ -72,7 +72,8 @@ def backup(file: str, target: str, log_bytes_max: int, local_only: bool) -> int:
     """Back up the store in FILE to TARGET, and verify the copy.
 
     If TARGET is a directory, the backup gets a timestamped name in it. An existing backup is replaced only once the new
-    one is complete. The node may be running; the copy contains everything it acknowledged beforehand.
+    one is complete. The node may be running. The copy contains everything that the node acknowledged before the backup
+    began.
 
     This fails on a node whose histories and queues are replicated. Use "relay cluster backup" there.
     """
@@ -104,7 +105,8 @@ def backup(file: str, target: str, log_bytes_max: int, local_only: bool) -> int:
 def restore(copy: str, file: str, force: bool) -> int:
     """Replace the store in FILE with BACKUP. The node must be stopped, and the old store is kept under another name.
 
-    Every channel starts a new epoch, so clients learn that their history is incomplete and fetch it again.
+    Every channel's history starts a new epoch. This tells clients that their copy of the history is incomplete, so they
+    fetch it again.
     """
     path = _path(file)
     try:
@@ -169,7 +171,9 @@ def dump(file: str, realm: str | None, channel: str | None, queue: str | None) -
 @store.command()
 @click.argument("file", metavar="FILE", type=click.Path())
 def compact(file: str) -> int:
-    """Rewrite the store without its free pages. The node must be stopped, and the disk needs space for a second copy.
+    """Rewrite the store to reclaim unused space.
+
+    The node must be stopped, and the disk needs space for a second copy of the store.
     """
     path = _path(file)
     try:

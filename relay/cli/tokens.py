@@ -80,7 +80,8 @@ def create(
 ) -> None:
     """Print a token for USER, signed with a secret from the node's configuration.
 
-    The token has the permissions of the auth.jwt entry, unless you grant some here; then it has only those.
+    By default, the token has the permissions of the auth.jwt entry. If you grant any permissions with the options, it
+    has only those.
 
     \b
     relay token create ann

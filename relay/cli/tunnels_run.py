@@ -23,7 +23,7 @@ from relay.client.tunnels.tunnels import Tunnel, Tunnels
 from relay.errors import ConfigError, Gone, RelayError
 
 HEARTBEAT_S: Final = 5.0
-"""Short enough to detect a dead connection well before the node closes the tunnels."""
+"""The heartbeat interval, which is short enough to detect a dead connection before the node closes the tunnels."""
 POLL_S: Final = 0.1
 
 

@@ -27,8 +27,8 @@ SHOWN_BYTES = 24  # How much of a payload the text output shows.
 def wal() -> None:
     """Inspect a cluster node's write-ahead log. This is safe while the node runs.
 
-    The exit status is 0 if the log is intact or has only a torn tail, 1 if it is too damaged for a node to start, and 2
-    if the directory contains no log.
+    The exit status is 0 if the log is intact or only its last write is incomplete. It is 1 if the log is too damaged
+    for a node to start, and 2 if the directory contains no log.
     """
 
 
@@ -116,7 +116,10 @@ class Report:
 
 
 def _list_segments(directory: str) -> list[int]:
-    """List the segments in ``directory``. Raises ``ConfigError`` if there is no log, or ``LogDamaged`` for a gap."""
+    """List the log's segment files in ``directory``.
+
+    Raises ``ConfigError`` if there is no log, or ``LogDamaged`` if a segment is missing.
+    """
     try:
         sequences, _ = list_segments(OsFileSystem(), directory)
     except (FileNotFoundError, NotADirectoryError) as error:
