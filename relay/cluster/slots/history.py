@@ -1,7 +1,7 @@
 """Durable channel history for a cluster: appends go through the channel's Raft group, and reads use the local replica.
 
-An append completes, with its offset and epoch, once a majority has it on disk and this node has stored it. A read first
-waits for this node to catch up. If it cannot, the local page is marked as stale, and an empty history is never
+An append completes, with its offset and epoch, once a majority has it on disk and this node has applied it. A read
+first waits for this node to catch up. If it cannot, the local page is marked as stale, and an empty history is never
 returned. There is no ordering between channels in different groups.
 """
 

@@ -8,6 +8,10 @@
 Durability comes from the Raft log, so commits are reported without a sync. After a power failure the file lags slightly
 and the missing entries are applied again. The file is synced before the log is compacted.
 
+For the same reason, most publications need not wait for a commit at all. While the writer is idle, they get their
+offsets in memory (``ReplicaWriter.buffer``), and the next transaction writes them. Any other operation starts that
+transaction, and so does a read, which therefore sees every entry that has been reported.
+
 Once damage is found, by a query or by the periodic verification, all reads and writes fail until ``restore`` has
 replaced the file with a copy from another node.
 """
@@ -54,6 +58,8 @@ VIEWS: Final = 4
 """Each replica gets the configured page cache size and pending-write limit divided by this number."""
 IDLE_MAX: Final = 1000
 """Maximum number of idle channels returned by one query."""
+BUFFERED_BYTES_MAX: Final = 1 << 20
+"""Buffered entries are written once they reach this size, and at the latest by the next ``tick``."""
 _UNLIMITED: Final = 1 << 60
 
 log = Logger(namespace="relay.store.sqlite_view")
@@ -144,6 +150,12 @@ class SqliteReplica(SqliteStore):
         self.digest: tuple[int, bytes] | None = None
         self.diverged = False
         self._restores = 0  # submitted, and not completed yet
+        self._call_in_loop: Callable[..., object] | None = None
+        self._submitted = 0  # operations that have not been completed yet
+        self._writing = threading.Lock()  # held by the thread that is using the writer
+        self._buffered_bytes = 0  # of the entries that may not be in the file yet
+        self._unreported: list[Op] = []  # buffered entries that have not been completed yet
+        self._delayed_reads: list[ReadOp] = []  # waiting for the buffered entries to be written
         self._expiry = ExpirySearch()
         self._verifier = BackgroundReader(self._connect_readonly, self._query_failed)
         self._auditor = BackgroundReader(self._connect_readonly, self._query_failed)
@@ -233,11 +245,14 @@ class SqliteReplica(SqliteStore):
     def stop(self) -> Deferred[None]:
         """Stop the store without waiting for disk space. Unwritten entries remain in the Raft log."""
         self.writer.stopping.set()
+        self._write_buffered()
+        self._release_reads()
         return super().stop()
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
         """Start the store's threads."""
         self._started = self._verifier.threaded = self._auditor.threaded = True
+        self._call_in_loop = call_in_loop
         snapshots.remove_leftovers(self.path)
         super().start(call_in_loop)
 
@@ -250,11 +265,38 @@ class SqliteReplica(SqliteStore):
         if full and not self._full_logged:
             log.error("{full}", full=full)
         self._full_logged = bool(full)
+        if full:
+            self._release_reads()
         super().tick()
 
     def apply(self, index: int, data: bytes, done: Callable[[EntryOp], object]) -> None:
         """Apply a committed entry. ``done`` is called with the outcome, in log order."""
-        self.submit(EntryOp(index, data, done))
+        op = EntryOp(index, data, done)
+        if not self._buffer(op):
+            self.submit(op)
+
+    def submit(self, op: Op) -> None:
+        """Queue a write operation. Its transaction also writes the buffered entries."""
+        if self._stopped is None and self.failed is None:
+            self._submitted += 1
+        super().submit(op)
+
+    def ask(self, question: ReadOp) -> None:
+        """Queue a read, after writing the buffered entries. While the disk is full, it reads the file without them."""
+        if self._buffered_bytes and self._stopped is None and not self.full:
+            self._delayed_reads.append(question)
+            self._write_buffered()
+        else:
+            super().ask(question)
+
+    def complete(self, ops: Sequence[Op]) -> None:
+        """Report the results of a transaction, after those of the entries that were buffered before it."""
+        self._report_buffered()
+        if ops:
+            self._buffered_bytes = 0  # nothing is buffered while an operation is pending, so all of it was written
+            self._release_reads()
+        self._submitted -= len(ops)
+        super().complete(ops)
 
     def idle(self, before_ms: int, done: Callable[[list[tuple[str, str, int]]], object]) -> None:
         """Find some of the empty channels that have been idle since ``before_ms``.
@@ -282,6 +324,42 @@ class SqliteReplica(SqliteStore):
             done()
 
         self.submit(CallOp(lambda writer: None, settled))
+
+    # --- buffered entries -----------------------------------------------------------------------------------------
+
+    def _buffer(self, op: EntryOp) -> bool:
+        """Apply an entry without a transaction if the writer is idle and can do so. Return whether it did."""
+        if self._call_in_loop is None or self._submitted or self.damage or self.failed or self._stopped is not None:
+            return False
+        if not self._writing.acquire(blocking=False):
+            return False
+        try:
+            if not self.writer.buffer(op):
+                return False
+        finally:
+            self._writing.release()
+        self.waiting_bytes += op.size
+        self._buffered_bytes += op.size
+        self._unreported.append(op)
+        if len(self._unreported) == 1:
+            self._call_in_loop(self._report_buffered)  # not now, because Raft is in the middle of applying entries
+        if self._buffered_bytes >= BUFFERED_BYTES_MAX:
+            self._write_buffered()
+        return True
+
+    def _report_buffered(self) -> None:
+        ops, self._unreported = self._unreported, []
+        if ops:
+            super().complete(ops)
+
+    def _write_buffered(self) -> None:
+        if self._buffered_bytes and not self._submitted:
+            self.submit(CallOp(lambda writer: None, None))
+
+    def _release_reads(self) -> None:
+        questions, self._delayed_reads = self._delayed_reads, []
+        for each in questions:
+            super().ask(each)
 
     # --- damage ---------------------------------------------------------------------------------------------------
 
@@ -326,6 +404,10 @@ class SqliteReplica(SqliteStore):
         return bool(self.waiting) if self.damage else super().has_work()
 
     def run_writes(self, ops: Sequence[Op]) -> None:
+        with self._writing:
+            self._run_writes(ops)
+
+    def _run_writes(self, ops: Sequence[Op]) -> None:
         if ops and isinstance(ops[0], RestoreOp):
             self._replace_file(ops[0])
             return

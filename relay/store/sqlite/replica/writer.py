@@ -222,7 +222,26 @@ class ReplicaWriter(SqliteWriter):
         self._noted = 0
         self._incarnations: dict[int, int] = {}
         """The last command number of each proposer incarnation, most recently active last."""
+        self._buffered: list[tuple[int, bytes]] = []  # the index and data of each entry that ``buffer`` has applied
         self._read_place()
+
+    def buffer(self, op: EntryOp) -> bool:
+        """Apply an entry in memory, between transactions, if that needs nothing from the file. Return whether it did.
+
+        The next transaction writes the result. This does not block, so the reactor may call it while the writer thread
+        is idle.
+        """
+        if op.command is None or type(op.command.operation) is not Appends or op.keyed or self._lost:
+            return False
+        realms = self.names.realms
+        for each in op.batch:
+            realm = realms.get(each.realm)
+            if realm is None or each.channel not in realm.channels:
+                return False
+        op.write(self)
+        self._buffered.append((op.index, op.data))
+        self.counters.messages += op.messages
+        return True
 
     def perform(self, op: EntryOp) -> bool:
         """Apply an entry in the current transaction, and return whether its command was executed.
@@ -310,8 +329,10 @@ class ReplicaWriter(SqliteWriter):
     def run(self, ops: Sequence[Op]) -> None:
         """Write ``ops`` in one transaction, retrying while the disk is full or the file is locked."""
         while not self._lost:
+            buffered, self._buffered = self._buffered, []
             error = self._attempt(ops, "")
             if error is None:
+                self.logged_bytes += sum(len(data) for _, data in buffered)
                 self.full = ""
                 return
             if is_full(error, self._path):
@@ -322,6 +343,8 @@ class ReplicaWriter(SqliteWriter):
             self.trimmer.give_up()
             for op in ops:
                 op.reset()
+            # The rollback has also undone the buffered entries. Applying them again gives the results already reported.
+            ops = [*(EntryOp(index, data, _reported) for index, data in buffered), *ops]
             # Once we give up, later entries must not be stored either. The next start replays them all.
             self._lost = self.stopping.wait(DISK_FULL_RETRY_S)
         for op in ops:
@@ -348,3 +371,7 @@ class ReplicaWriter(SqliteWriter):
         self.applied, self.keys.over, lives, self.time_ms, self._chain = self._connection.execute(_READ).fetchone()
         self._noted = self.applied
         self._incarnations = dict(_incarnations.decode(lives)) if lives else {}
+
+
+def _reported(op: EntryOp) -> None:
+    """Do nothing; the entry's outcome was reported when it was first applied."""

@@ -6,6 +6,7 @@ from __future__ import annotations
 import os.path
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from relay.cluster.clock import ClusterClock
@@ -19,6 +20,7 @@ from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult,
 from relay.store.sqlite.ops import Op
 from relay.store.sqlite.reader import ReadOp
 from relay.store.sqlite.replica.store import SqliteReplica
+from relay.store.sqlite.replica.writer import EntryOp
 from relay.test.support.clusters.group_cluster import STEP_S, GroupCluster
 
 NOW_MS = 1_700_000_000_000
@@ -36,6 +38,10 @@ class TimedView(SqliteReplica):
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
         self._started = True
+        self._call_in_loop = partial(self.later, 0)
+
+    def _buffer(self, op: EntryOp) -> bool:
+        return not self.held and super()._buffer(op)
 
     def submit(self, op: Op) -> None:
         super().submit(op)
