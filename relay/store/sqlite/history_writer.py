@@ -16,7 +16,7 @@ from relay.store.sqlite.bulk_statements import INSERT, BulkStatement
 from relay.store.sqlite.checksums import checksum
 from relay.store.sqlite.free_space import FreeSpace
 from relay.store.sqlite.idempotency import IdempotencyKeys
-from relay.store.sqlite.packing import FRAME_BYTES_MAX, ROW_BYTES_MAX, pack
+from relay.store.sqlite.packing import FRAME_BYTES_MAX, ROW_BYTES_MAX, frames_per_row, pack
 from relay.store.sqlite.retention import ROWS_MAX, PruneTarget, prune
 from relay.store.sqlite.row_cache import ChannelRow, RowCache
 
@@ -142,10 +142,14 @@ class ChannelWriter:
         row.size += size
 
     def _close_row(self, channel: ChannelRow, row: _PackedRow) -> None:
-        packed, more = pack(row.frames), len(row.frames) - 1
-        numbers = channel.number, row.last, row.at_ms, row.expires_ms
-        self._rows.append((channel.realm.number, *numbers, packed, checksum(packed, sum(numbers) + more), more))
-        self.saved_rows += more
+        count = len(row.frames)
+        step = frames_per_row(count, row.size)
+        for start in range(0, count, step):
+            frames = row.frames[start : start + step]
+            packed, more = pack(frames), len(frames) - 1
+            numbers = channel.number, row.last - count + start + len(frames), row.at_ms, row.expires_ms
+            self._rows.append((channel.realm.number, *numbers, packed, checksum(packed, sum(numbers) + more), more))
+            self.saved_rows += more
 
     def _append_singly(self, run: HistoryAppend) -> None:
         """Append the frames of a run that may not fit as a whole, up to the first one that is rejected."""

@@ -10,6 +10,7 @@ A row with one publication therefore holds just its frame, as every row did befo
 
 from __future__ import annotations
 
+import math
 import sqlite3
 import struct
 from collections.abc import Sequence
@@ -23,10 +24,20 @@ FRAME_BYTES_MAX: Final = 1024
 ROW_BYTES_MAX: Final = 16_384
 """Runs are merged into one row up to this size. Reading one publication means reading and verifying its whole row."""
 SIZE_BYTES: Final = 4
+THIRD_PAGE_BYTES: Final = 1300
+FULL_PAGE_BYTES: Final = 3300
+"""Rows between these sizes can leave up to half of a 4 KiB page unused, so they are divided."""
 
 COUNT: Final = "(more + 1)"
 BYTES: Final = f"(length(frame) - {SIZE_BYTES} * more)"
 """SQL for the number of publications in a row, and for the total size of their frames."""
+
+
+def frames_per_row(count: int, size: int) -> int:
+    """Return how many of ``count`` frames, with a total of ``size`` bytes, to put in each row."""
+    size += SIZE_BYTES * count
+    rows = math.ceil(size / THIRD_PAGE_BYTES) if size < FULL_PAGE_BYTES else 1
+    return math.ceil(count / rows)
 
 
 def pack(frames: Sequence[bytes]) -> bytes:

@@ -100,6 +100,14 @@ class PackingTests(SynchronousTestCase):
         self.append(store, self.run_of(FRAMES), self.run_of(FRAMES, "young"), self.run_of(FRAMES))
         self.assertEqual(self.rows(store), 2)
 
+    def test_packed_rows_fill_their_pages(self):
+        for count, size in ((10, 140), (10, 210), (10, 260), (3, 700), (10, 340), (10, 620)):
+            store = self.open()
+            empty = store.writer.room.used_bytes
+            runs = [self.run_of([bytes(size)] * count, expires_ms=self.now_ms + 1 + each) for each in range(100)]
+            self.append(store, *runs)
+            self.assertLess(store.writer.room.used_bytes - empty, 1.45 * 100 * count * size, (count, size))
+
     def test_trimming_keeps_pace_with_large_commits(self):
         store = self.open(trim_rows=10)
         for _ in range(20):
