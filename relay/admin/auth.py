@@ -285,8 +285,8 @@ class ApiKeyAuthenticator:
 
         Returns:
             One of three values, depending on who sent the request. For an API caller with the ``read`` permission, the
-                result is an ``Identity``. For an ordinary client, it is the client's token, which has not been verified
-                yet. For an anonymous client, it is "".
+            result is an ``Identity``. For an ordinary client, it is the client's token, which has not been verified
+            yet. For an anonymous client, it is "".
 
         Raises:
             HttpError: If the key is invalid or lacks the permission.

@@ -5,7 +5,7 @@ Modules:
     python_load, sdk_load    the fallback load generator, written in Python
     server, ports,
     certificates, wrk        start and observe the servers under test
-    measurement, plot        results with their targets; SVG charts
+    measurement, plot        results and their performance targets, and SVG charts
     api, cluster, cluster_backends, dialects, durable, files, history, proxy, raft, recovery, rooms, tunnel, turn
                              one benchmark each
     api_grpc, echo_server, raft_node, rooms_game

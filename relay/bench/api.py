@@ -34,7 +34,7 @@ HTTP_US_MOST: Final = 60.0
 BATCH_RATIO_MOST: Final = 3.0
 
 Publisher = Callable[[], int]
-"""Publishes some messages, waits for the responses, and returns the number published."""
+"""A function that publishes some messages, waits for the responses, and returns the number published."""
 
 
 def measure(reactor: str, seconds: float) -> list[Measurement]:

@@ -1,13 +1,15 @@
 """``relay bench cluster``: measures the overhead of a cluster compared with a single node.
 
+There are three benchmarks:
+
 ::
 
     push        direct messages between two nodes, compared with one node and with two nats-server processes
     durable     publications synced by a majority of three nodes, compared with one node
-    interest    sending ``CHANNELS`` subscriptions to a joining node; both sides run in this process
+    interest    sending ``CHANNELS`` subscriptions to a joining node (both nodes are simulated in this process)
 
-All servers share one core, and the load generator has another. Results are medians of interleaved rounds, and CPU times
-are summed over all servers.
+All servers share one core, and the load generator has another. The configurations take turns for several rounds, and
+the median of each is reported. CPU times are summed over all servers.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ NATS: Final = "github.com/nats-io/nats-server/v2"
 CHANNELS: Final = 100_000
 PAYLOAD: Final = 128
 OUTSTANDING: Final = 3000
-"""Durable publications in flight, across all clients."""
+"""The total number of durable publications that the clients keep in flight."""
 DURABLE_CHANNELS: Final = 12
 """The number of channels that each load generator publishes to. It is enough to cover every Raft group."""
 PUSH_MORE_US_MAX: Final = 5.0
@@ -88,7 +90,7 @@ def nodes(reactor: str, count: int = 3) -> Iterator[Servers]:
 
 
 async def _begun(server: Server) -> None:
-    """Wait until all groups have a leader."""
+    """Wait until all Raft groups have a leader."""
     until_s = time.monotonic() + START_S
     async with await connect(server.addresses["tcp"]) as client:
         left = list(range(4 * DURABLE_CHANNELS))
@@ -103,7 +105,7 @@ async def _begun(server: Server) -> None:
 
 
 def _nats(stack: contextlib.ExitStack) -> dict[str, Servers]:
-    """Start one standalone nats-server and a cluster of two. Return {} if it cannot be built."""
+    """Start one standalone nats-server and a two-node NATS cluster. Return {} if nats-server cannot be built."""
     try:
         program = str(go_program(NATS, NATS_VERSION))
     except LoadFailed as error:

@@ -1,4 +1,6 @@
-"""``relay bench engine``: compares three nodes connected by relay's own links, by Redis and by NATS.
+"""``relay bench engine``: compares the ways of connecting three nodes: relay's own links, Redis and NATS.
+
+Each of these is called an engine. Every engine is measured under three loads:
 
 ::
 
@@ -7,8 +9,8 @@
     calls   a client of the first node calls a provider on the second, with ``WINDOW`` in flight
     call    one call at a time, to measure latency
 
-The Python clients run in this process and limit the rate on a small machine. They do not affect the CPU time per
-message of the nodes and the broker.
+The Python clients run in this process, and on a small machine they are the bottleneck. That lowers the message rate,
+but does not affect how much CPU time the nodes and the broker use per message.
 """
 
 from __future__ import annotations
@@ -45,7 +47,8 @@ def measure(seconds: float, warmup: float, payload: int, reactor: str) -> dict[s
     """Benchmark each installed engine.
 
     Returns:
-        A dict with the result ``rows``, the ``missing`` engines, and ``ok`` if all ran without losing messages.
+        A dict with three keys. ``rows`` holds the results, ``missing`` lists the engines that are not installed, and
+        ``ok`` is True if every engine ran without losing messages.
     """
     rows: list[Row] = []
     missing = []

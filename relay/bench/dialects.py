@@ -2,9 +2,9 @@
 
 The dialects are Teleport, Cable and the protocol of the ``due`` game server framework.
 
-The load is identical for all: each connection in turn sends pre-encoded frames and expects the same response bytes
-every time. Three variants run in interleaved rounds: the dialect, relay's protocol on the same node, and relay's
-protocol on a node without the C extension. Each result is the median of the rounds.
+The load is the same for every protocol. The connections take turns. Each one sends pre-encoded frames and expects the
+same response bytes every time. Three variants run in interleaved rounds: the dialect, relay's protocol on the same
+node, and relay's protocol on a node without the C extension. Each result is the median of the rounds.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ from relay.wire.message import Message
 
 CONNECTIONS: Final = 100
 WINDOWS: Final = (1, 16)
-"""Frames in flight. With 1 the kernel does most of the work; with 16 the protocol code does."""
+"""The numbers of frames to keep in flight per connection.
+
+With 1 frame, most of the time is spent in the kernel. With 16, most of it is spent in the protocol code.
+"""
 ROUND_SHARE: Final = 0.1
 """The fraction of ``--seconds`` spent on each measurement in a round."""
 WAIT_S: Final = 60.0
@@ -89,7 +92,11 @@ COMPARED: Final = (
     ("due request", DUE, CALL, 128, 0.85), ("Teleport call", TELEPORT, CALL, 581, 0.85),
     ("Cable message", CABLE, PUSH, 128, 0.8),
 )  # fmt: skip
-"""Each row holds a name, the dialect's script, the relay equivalent, the body size and the target ratio."""
+"""The comparisons to run.
+
+Each row holds a name, the dialect's ``DialectScript``, the equivalent script for relay's protocol, and the body size.
+The last value is the target for the dialect's speed, as a fraction of the speed of relay's protocol.
+"""
 
 
 def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNECTIONS) -> list[Measurement]:

@@ -5,9 +5,14 @@
     node      publishers ─▶ sockets ─▶ core ─▶ store: one group commit ─▶ sync ─▶ acknowledgements
     baseline  BEGIN, one blob INSERT per message in the node's average commit, COMMIT (WAL, synchronous = FULL)
 
-The node's commits are counted through ``/metrics``. A round measures the node with many publishers, the baseline at the
-resulting batch size, the node with one publisher, and the baseline with one row. Ratios are taken within a round, so
-that background load affects both sides.
+The baseline is plain SQLite. The node's commits are counted through ``/metrics``. Each round takes four measurements:
+
+1. The node, with many publishers.
+2. The baseline, with as many rows per commit as the node averaged in the first measurement.
+3. The node, with one publisher.
+4. The baseline, with one row per commit.
+
+Ratios are computed from measurements in the same round, so that background load affects both sides equally.
 """
 
 from __future__ import annotations
@@ -69,7 +74,7 @@ class Round:
 
     @property
     def p50_ratio(self) -> float:
-        """One publisher's median latency, divided by that of a single-row commit."""
+        """The node's median latency with one publisher, divided by the baseline's with one row per commit."""
         return self.one.latency_us["p50"] / 1000 / self.bare_one.p50_ms
 
 

@@ -30,7 +30,7 @@ RATE_LEAST: Final = 200.0
 TWICE_MOST: Final = (CHUNK_BYTES + WINDOW_BYTES) / 2**20
 """The most data that may be resent after a process is killed, in MiB.
 
-It allows for the chunk in progress and one window of data in flight.
+It is the size of the chunk that was being received, plus one flow-control window of data that was in flight.
 """
 NAME: Final = "file.bin"
 

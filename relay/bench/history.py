@@ -4,12 +4,12 @@
 
     decoded frame ─▶ Connection.receive ─▶ router ─▶ channel ─▶ memory store ─▶ encoded for each subscriber
 
-Three cases take turns, a few thousand publications at a time. In ``none``, the node keeps no history at all. In
-``plain``, the channel has no history, but other channels do. In ``kept``, the channel's history is filled to the
-default limits.
+The benchmark alternates between three cases, running a few thousand publications in each. In ``none``, the node keeps
+no history at all. In ``plain``, the channel has no history, but other channels do. In ``kept``, the channel's history
+is filled to the default limits.
 
-Background load slows adjacent turns about equally, so differences are taken within each round. Their medians are
-reported.
+Background load affects consecutive measurements about equally. The differences between the cases are therefore computed
+within each round, and the median differences are reported.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class Sink:
 
 
 class Node:
-    """An in-process node core. If ``keeps`` is true, channels under ``kept.`` have history."""
+    """An in-process node core. If ``keeps`` is true, channels whose names start with ``kept.`` have history."""
 
     def __init__(self, keeps: bool) -> None:
         rules = (ChannelRule(pattern="kept.**", history=ChannelHistory()),) if keeps else ()
@@ -143,7 +143,10 @@ class Node:
 
 @attrs.frozen
 class Cost:
-    """Median CPU microseconds per publication in each case. ``more_us`` is ``kept`` minus ``plain``."""
+    """The median CPU time per publication, in microseconds, for each of the three cases.
+
+    ``more_us`` is the cost of history: the difference between a channel with history and a channel without it.
+    """
 
     members: int
     answered: bool
@@ -155,7 +158,7 @@ class Cost:
 
 
 def cost(members: int, answered: bool, rounds: int) -> Cost:
-    """Measure the three cases with ``members`` subscribers, acknowledging publications if ``answered``."""
+    """Measure the three cases with ``members`` subscribers, and with acknowledgements if ``answered`` is true."""
     without, keeping = Node(False), Node(True)
     ways = ((without.receive, "plain.c"), (keeping.receive, "plain.c"), (keeping.receive, "kept.c"))
     for node, name in ((without, "plain.c"), (keeping, "plain.c"), (keeping, "kept.c")):

@@ -1,7 +1,8 @@
 """Runs load generators and collects their results.
 
-The Go generator is used where it is available, and the Python one otherwise. Both print JSON lines: marks (``open``,
-``begin``, ``end``), progress reports, and finally the result. See ``bench/load``.
+The Go generator is used where it is available, and the Python one otherwise. Both print lines of JSON. These mark the
+phases of the run (``open``, ``begin`` and ``end``) and report progress. The last line is the result. See
+``bench/load``.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ COMPILED: Final = frozenset({"tcp", "unix", "ws"})
 """The transports that the Go generator supports. All others use the Python generator."""
 NATS_VERSION: Final = "v2.15.3"
 BUSY: Final = 0.9
-"""A generator that is busy for more than this fraction of the time is the bottleneck."""
+"""A generator is considered the bottleneck if it uses the CPU for more than this fraction of the time."""
 
 
 class LoadFailed(RelayError):
@@ -64,7 +65,10 @@ class Load:
 
 @attrs.frozen
 class Result:
-    """The result of a load run. ``cpu_s`` and ``resident_bytes`` describe the server, or are None without its PID."""
+    """The result of one run of a load generator.
+
+    ``cpu_s`` and ``resident_bytes`` are the server's CPU time and memory. They are None if its PID was not given.
+    """
 
     load: Load
     rate: float
@@ -107,7 +111,8 @@ def generator() -> tuple[list[str], str]:
     """Choose a generator, building the Go one if it is missing or out of date.
 
     Returns:
-        The command, and the reason for falling back to Python ("" if the Go generator is used).
+        A pair of the generator's command line and the reason why the Go generator cannot be used. The reason is "" if
+        the Go generator was chosen.
     """
     if not SOURCE.is_dir():
         return _python(), "the sources of the compiled generator are in relay's repository only"
@@ -141,7 +146,7 @@ def go_program(module: str, version: str) -> Path:
 
 
 PYTHON_ONLY: Final = frozenset(("queue",))
-"""Workloads that the compiled generator does not have."""
+"""The workloads that only the Python generator implements."""
 
 
 def _python() -> list[str]:
@@ -174,7 +179,9 @@ def run_all(
     progress: Callable[[float, float], None] | None = None,
     marked: Callable[[str], None] | None = None,
 ) -> Result:
-    """Run several generators concurrently and sum their results. The first generator's timing is used for all.
+    """Run several generators concurrently and sum their results.
+
+    The first generator determines when the measurement begins and ends.
 
     ``pid`` may list several server processes, whose CPU time and memory are then summed.
     """

@@ -7,7 +7,7 @@ from typing import Any, Final
 import attrs
 
 QUEUE_RATE_LEAST: Final = 20_000.0
-"""The target for queue messages enqueued, delivered and acknowledged per second."""
+"""The target number of messages per second that are enqueued, delivered and acknowledged."""
 
 
 @attrs.frozen

@@ -64,8 +64,8 @@ def chart(
 ) -> str:  # fmt: skip
     """Render ``lines`` (name -> points) as an SVG document, with the axis titles ``x`` and ``y``.
 
-    ``y_range`` fixes the y axis, to make charts comparable, and clamps points to it. Values on a logarithmic axis must
-    be positive. Raises ``ValueError`` if there are no points.
+    ``y_range`` sets the range of the y axis, which makes charts comparable. Points outside it are drawn at its edge.
+    Values on a logarithmic axis must be positive. Raises ``ValueError`` if there are no points.
     """
     points = [point for line in lines.values() for point in line]
     if not points:

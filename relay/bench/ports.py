@@ -1,7 +1,8 @@
 """Reserves ports for the servers that benchmarks and tests start and restart.
 
-A port chosen by the kernel could be taken by any outgoing connection before the server binds it, or during a restart.
-These ports are below the ephemeral range, and a lock file coordinates their use between processes.
+Letting the kernel choose a free port is not safe. An outgoing connection could take that port before the server binds
+it, or while the server restarts. This module therefore uses ports below the kernel's ephemeral range. A lock file
+prevents two processes from choosing the same port.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ def free_port() -> int:
 
 @functools.cache
 def _state() -> tuple[int, Iterator[int]]:
-    """Return the lock file and an iterator over the untried ports. Each port has one byte of the file as its lock."""
+    """Return the lock file's descriptor, and an iterator over the ports that have not been tried yet.
+
+    A port is reserved by locking the byte of the file whose offset is the port number.
+    """
     path = Path(tempfile.gettempdir()) / f"relay-ports-{os.getuid()}.lock"
     locks = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     return locks, iter(random.Random().sample(PORTS, len(PORTS)))

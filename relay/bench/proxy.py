@@ -1,4 +1,6 @@
-"""Benchmarks each reverse proxy driver: the cost of a request, and the failures during ten routing changes.
+"""Benchmarks each reverse proxy driver: the built-in proxy, HAProxy and nginx.
+
+It measures the cost of a request, and counts the requests that fail while the routing table is changed ten times.
 
 ::
 
@@ -32,7 +34,7 @@ DRIVERS: Final = ("builtin", "haproxy", "nginx")
 ROUNDS: Final = 3
 CHANGES: Final = 10
 CHANGE_S: Final = 1.1
-"""nginx is reloaded at most once a second."""
+"""The minimum time between routing changes. It is over a second because nginx is reloaded at most once a second."""
 REQUESTS_LEAST: Final = 60_000
 RATIO_LEAST: Final = 0.3
 
@@ -43,7 +45,7 @@ function request()
     return wrk.format("GET", "/items/" .. count, {["Accept"] = "*/*", ["Cookie"] = "visit=" .. count})
 end
 """
-"""A wrk script that makes every request unique, to defeat relay's cache of parsed headers."""
+"""A wrk script that makes every request unique, so that relay's cache of parsed headers does not help."""
 
 
 class ProxyNode(NamedTuple):

@@ -1,8 +1,8 @@
 """The fallback load generator for machines without Go. It has the same arguments and output as ``bench/load``.
 
-It supports only relay's binary protocol: directly over TCP and Unix sockets, and through the client library
-(``sdk_load``) over other transports. It uses uvloop if that is installed. In most workloads it is slower than the node,
-which shows in the result's ``cpu_s``.
+It supports only relay's binary protocol. It handles TCP and Unix sockets itself, and uses the client library (through
+``sdk_load``) for other transports. It uses uvloop if that is installed. In most workloads it is slower than the node.
+The ``cpu_s`` in its result shows whether it was the bottleneck.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from relay.wire.message import Message
 CONNECT_AT_ONCE: Final = 16
 LINGER_NONE: Final = struct.pack("ii", 1, 0)
 STEPS: Final = 64
-"""Latency buckets per power of two."""
+"""The number of latency histogram buckets between one power of two and the next."""
 
 
 def bucket_ns(ns: int) -> int:
@@ -195,7 +195,11 @@ class Run:
     # --- workloads ------------------------------------------------------------------------------------------------
 
     async def echo(self) -> None:
-        """Make calls, keeping ``window`` in flight per connection or sending ``rate`` per second in total."""
+        """Call the echo procedure repeatedly.
+
+        If ``rate`` is set, make that many calls per second in total. Otherwise, keep ``window`` calls in flight on each
+        connection.
+        """
         clients = await self.connect_all(self.asked.connections, self.asked.user)
 
         def call(client: Client, seq: int, at_ns: int) -> None:
@@ -278,7 +282,10 @@ class Run:
             send(number, time.monotonic_ns())
 
     async def queue(self) -> None:
-        """Run producers and consumers on one queue. Each put is confirmed once on disk, and each delivery is acked."""
+        """Run producers and consumers on one queue.
+
+        The node confirms each enqueued message once it is on disk, and the consumers acknowledge each delivery.
+        """
         name = f"{self.asked.channel}.queue"
         workers = await self.connect_all(self.asked.connections, f"{self.asked.user}to")
         producers = await self.connect_all(self.asked.connections, f"{self.asked.user}from")

@@ -1,12 +1,13 @@
 """``relay bench raft``: measures the commit rate of a local three-node cluster, compared with etcd.
 
-Every commit is fsynced on a majority. The targets are::
+Every commit is synced to disk on a majority of the nodes. Three setups are compared::
 
     relay         a client calls ``$raft.put`` on the leader over TCP
     relay (log)   replication alone: proposals inside the leader's process, with a trivial state machine
     etcd          a client calls ``Put`` on the leader of three Debian ``etcd`` nodes over gRPC
 
-All clusters run at once and are loaded in interleaved rounds, so that background load affects them equally.
+All three clusters run at the same time, and take turns receiving the load, so that background load affects them
+equally.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Target:
     servers: Sequence[Server] = ()
 
     def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:
-        """Run the load once. Return ``rate``, ``p50_ms``, ``p99_ms``, ``errors`` and ``cpu_us`` (all nodes)."""
+        """Run the load once. Return ``rate``, ``p50_ms``, ``p99_ms``, ``errors`` and the nodes' total ``cpu_us``."""
         raise NotImplementedError
 
     @property

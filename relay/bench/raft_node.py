@@ -4,9 +4,10 @@
 
     python -m relay.bench.raft_node CONFIG.json          {"data": …, "cluster": {…}, "reactor": "auto"}
 
-``status`` returns the ID of the leader known to this node. ``load WARMUP SECONDS OUTSTANDING BYTES`` keeps that many
-proposals in flight, and returns their rate and latencies. The state machine only counts entries, so the result is the
-cost of committing to a majority's logs.
+The command ``status`` prints the ID of the leader, as far as this node knows it. The command ``load WARMUP SECONDS
+OUTSTANDING BYTES`` keeps OUTSTANDING proposals in flight, and then prints their rate and latencies. The state machine
+does nothing but count entries, so the result shows only the cost of writing them to the logs of a majority of the
+nodes.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class Counter:
 
 
 class Load:
-    """Keeps ``outstanding`` proposals in flight, and passes the results to ``told`` at the end."""
+    """Keeps ``outstanding`` proposals in flight, and calls ``told`` with the results at the end."""
 
     def __init__(
         self, groups: MultiRaft, warmup_s: float, seconds: float, outstanding: int, size: int, told: Any

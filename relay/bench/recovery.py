@@ -5,8 +5,8 @@
     recovery    10,000 publications ─▶ a new connection subscribes with ``last`` ─▶ the last one arrives
     queues      100,000 stored queues of one message each ─▶ the node starts ─▶ a consumer receives a message
 
-Both report wall-clock time for a TCP client on the other core. They also report the node's CPU time, which is less
-sensitive to background load.
+Both report wall-clock time as measured by a TCP client that runs on a different core from the node. They also report
+the node's CPU time, which is less sensitive to background load.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ FILL: Final = 10_000
 
 
 def _driven(address: str, drive: Callable[[Run], Awaitable[Any]]) -> Any:
-    """Run ``drive`` as a client of ``address`` on the load core. Raises ``RelayError`` if it records errors."""
+    """Run ``drive`` as a client of ``address`` on the core for load generators.
+
+    Raises ``RelayError`` if ``drive`` records any errors.
+    """
     run = Run(argparse.Namespace(**attrs.asdict(Load("recovery", address, payload=PAYLOAD))))
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     pin(cores()[1])

@@ -1,9 +1,11 @@
-"""Benchmarks game rooms: the CPU cost of 16 players at 20 steps a second, and input-to-state latency.
+"""Benchmarks a game room with 16 players that advances 20 times a second.
+
+It measures the node's CPU usage, and how long a player's input takes to appear in the state that the others receive.
 
 To measure the CPU cost, each player sends 20 inputs a second. To measure latency, each sends only 4 a second, at random
-times, so that a newer input does not mask a lost one. In the latency run, datagrams are delayed by 30 ms and 3% are
-dropped, in each direction. An input counts as delivered once another player receives a state that includes that input
-or a newer one.
+times, so that the delay caused by a lost input is not hidden by the next input. In the latency run, datagrams are
+delayed by 30 ms and 3% are dropped, in each direction. An input counts as delivered once another player receives a
+state that includes that input or a newer one.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""Gives the Python load generator the client library's transports: TLS, WebSocket, secure channel, UDP, KCP, QUIC.
+"""Lets the Python load generator connect over the client library's transports.
 
-It uses the library's framing and transports but not its core, so the generator still handles each frame itself.
-RELAY_CA names the PEM file to trust for TLS and QUIC, and RELAY_KCP_KEY sets the KCP key.
+These are TLS, WebSocket, the secure channel, UDP, KCP and QUIC.
+
+This module uses the library's framing and transports, but not its session logic, so the generator still handles each
+frame itself. RELAY_CA names the PEM file to trust for TLS and QUIC, and RELAY_KCP_KEY sets the KCP key.
 """
 
 from __future__ import annotations

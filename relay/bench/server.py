@@ -25,12 +25,15 @@ JWT_SECRET: Final = "bench-secret-of-thirty-two-bytes!!"
 ECHO_PLUGIN: Final = "relay.bench.serving:plugin"
 """The plugin that ``relay.bench.echo_server`` defines.
 
-This is the module's former path, which older checkouts can load too.
+It is named by the module's former path, so that older revisions of relay can also be benchmarked with it.
 """
 
 
 def cores() -> tuple[set[int], set[int]]:
-    """Return the CPU sets for the server and for the load. Each gets its own core if there are at least two."""
+    """Return the set of CPU cores for the server and the set for the load generator.
+
+    If the machine has at least two cores, each gets a different one.
+    """
     if not hasattr(os, "sched_getaffinity"):
         return set(), set()  # no CPU affinity on this system, so pin does nothing
     usable = sorted(os.sched_getaffinity(0))
@@ -56,7 +59,7 @@ def resident_bytes(pid: int) -> int:
 
 
 def is_open(address: str) -> bool:
-    """Return whether a server accepts connections at a URL. Datagram URLs cannot be probed and count as open."""
+    """Return whether a server accepts connections at a URL. UDP, KCP and QUIC URLs are assumed to be open."""
     scheme, _, rest = address.partition("?")[0].partition("://")
     if scheme in ("udp", "kcp", "quic"):
         return True
@@ -214,7 +217,7 @@ def node(
     Args:
         prepare: Called with the data directory's path before the node starts.
         transport: An additional transport to listen on.
-        source: A checkout to run instead of this installation.
+        source: The directory of another checkout of relay, which is run instead of this installation.
         workers: The number of worker processes. With more than one, the node is not pinned to a core.
         more: Configuration sections that replace the defaults.
         addresses: The listener URLs, if ``more`` replaces the listeners.

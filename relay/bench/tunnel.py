@@ -5,7 +5,8 @@
     wrk ─▶ the node, on its own core ═ TLS ═▶ relay expose ─▶ nginx         the other three share the second core
 
 Each result is the median of the rounds. On two cores, the bottleneck is the core that wrk, ``relay expose`` and nginx
-share. The benchmark therefore also reports the rate per second of the node's CPU time.
+share. The benchmark therefore also reports the throughput divided by the node's CPU time, which estimates what the node
+could handle with a whole core.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ LOADS: Final = (
 )
 """The loads to run.
 
-Each row holds a name, wrk's arguments, a factor that converts requests to the reported unit, that unit, and the rate
-that relay should reach.
+Each row holds a name, wrk's arguments, a conversion factor, a unit, and the rate that relay should reach. The factor
+converts requests per second to that unit.
 """
 
 
@@ -82,7 +83,7 @@ def _turn(way: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[fl
 
 @contextlib.contextmanager
 def _client(argv: list[str], port: int) -> Iterator[Server]:
-    """Run a tunnel client on the load core, and wait until the tunnel is open."""
+    """Run a tunnel client on the core for load generators, and wait until the tunnel is open."""
     with folder() as at, Server(argv, {"tunnel": f"tcp://127.0.0.1:{port}"}, at, pinned=False) as client:
         if cores()[1]:
             for thread in os.listdir(f"/proc/{client.pid}/task"):

@@ -4,8 +4,9 @@
 
     100 clients ── ChannelData ──▶ server, on one core ──▶ one echoing peer ──▶ server ──▶ the clients
 
-Every datagram takes its own system call on all sides. The load generator is written in Python and can be the
-bottleneck, so the throughput target is measured in packets per second of the server's CPU time, not of elapsed time.
+The clients, the server and the peer all make one system call per datagram. The load generator is written in Python and
+can be the bottleneck. The throughput target therefore applies to the number of packets divided by the server's CPU
+time, instead of by the elapsed time.
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ ALLOCATION_BYTES_MOST: Final = 4096
 VISITORS: Final = 100
 ALLOCATIONS: Final = 2000
 IN_FLIGHT: Final = 4
-"""Burst size per client, as for a video frame. Single packets, as in audio, cannot be batched."""
+"""The number of packets that each client sends in a burst, as it would for a video frame.
+
+The benchmark also sends single packets, as audio does. The server cannot process those in batches.
+"""
 PAYLOAD_BYTES: Final = 160
 NUMBER: Final = 0x4000
 TRIES: Final = 30
@@ -49,8 +53,8 @@ QUIET_S: Final = 0.3
 class TurnClient:
     """A blocking TURN client with one channel.
 
-    Keep its socket open until the end, because a server returns error 437 if the port is reused while its allocation
-    exists.
+    Keep its socket open until the benchmark ends. Otherwise a new client could get the same port while the old
+    allocation still exists, and the server would reject it with error 437.
     """
 
     def __init__(self, server: Place, username: str, password: str) -> None:

@@ -1,10 +1,12 @@
 """The standard workloads of ``relay bench`` and their load generator parameters.
 
+N is the number of connections. ``window`` and ``rate`` are parameters of the load generator.
+
 ::
 
     echo           each connection calls the node's ``bench.echo`` handler, with ``window`` calls in flight
-    fan-out        one publisher and N subscribers, with ``window`` publications in flight; writes are coalesced
-    fan-out-paced  fan-out at ``rate`` publications a second, which leaves nothing to coalesce
+    fan-out        one publisher and N subscribers, with ``window`` publications in flight; writes can be batched
+    fan-out-paced  fan-out at ``rate`` publications a second, which is too slow for writes to be batched
     one-to-one     N pairs of users, with ``window`` pushes in flight in total
     rpc            one client calls another through the router, with ``window`` calls in flight
     connect        ``window`` workers open and drop sessions
@@ -51,7 +53,7 @@ MIXED_CONNECTIONS: Final = 300
 def loads(name: str, address: str, processes: int = 1, **given: object) -> list[Load]:
     """Return one ``Load`` per generator process. Values in ``given`` that are not None override the defaults.
 
-    With several processes, the connections are divided among them and each uses its own names.
+    With several processes, the connections are divided among them and each process uses its own user and channel names.
     """
     wanted = {key: value for key, value in given.items() if value is not None}
     if name == MIXED:

@@ -40,7 +40,7 @@ class WrkResult(NamedTuple):
 
 
 def start_wrk(port: int, seconds: int, path: str, *arguments: str) -> subprocess.Popen[str]:
-    """Start wrk on the load core, with 32 connections unless ``arguments`` overrides that."""
+    """Start wrk on the core for load generators, with 32 connections unless ``arguments`` overrides that."""
     command = ["wrk", "-t", "1", "-c", "32", "-d", str(seconds), "--timeout", "10", *arguments]
     return subprocess.Popen(
         [*command, f"http://127.0.0.1:{port}{path}"], stdout=subprocess.PIPE, text=True,
@@ -60,7 +60,10 @@ def counted(wrk: subprocess.Popen[str]) -> WrkResult:
 
 @contextlib.contextmanager
 def backend(at: Path, ports: tuple[int, int]) -> Iterator[None]:
-    """Run nginx on the load core. It serves ``LARGE_BYTES`` at ``/large`` and 100 bytes at any other path."""
+    """Run nginx on the core for load generators.
+
+    It serves ``LARGE_BYTES`` bytes at ``/large``, and 100 bytes at any other path.
+    """
     (at / "nginx.conf").write_text(BACKEND.format(*ports, "x" * 100))
     (at / "large").write_bytes(bytes(LARGE_BYTES))
     command = [str(found("nginx")), "-p", f"{at}/", "-c", "nginx.conf", "-e", "stderr"]

@@ -123,7 +123,7 @@ class FanoutCoordinator:
 
         Returns:
             A pair. The first item is this node's number, or 0 if it is standalone. The second maps the number of each
-                target node to its ``NodeInfo``, or to None for this node.
+            target node to its ``NodeInfo``, or to None for this node.
 
         Raises:
             NotFound: If the request names an unknown node.
