@@ -148,7 +148,9 @@ class Room:
         """
 
     def restore(self, saved: Any) -> None:
-        """Called instead of ``created`` when the room has migrated to this node. ``saved`` is the result of ``save``.
+        """Restore the room on a new node after a migration. This is called instead of ``created``.
+
+        ``saved`` is the value that ``save`` returned on the previous node.
         """
 
     # --- to call ----------------------------------------------------------------------------------------------------

@@ -9,7 +9,8 @@ A request is identified by one of the following:
 - A JSON Web Token, which is verified in the same way as a client's token. The ``role_claim`` setting of ``auth.jwt``
   names the claim that holds the role.
 - A client certificate whose common name is in ``api.certificates``.
-- Its address. A request from this host needs no credentials if ``api.this_machine`` grants it a role.
+- The address that it comes from. A request from this host needs no credentials if ``api.this_machine`` grants it a
+  role.
 
 To slow down attempts to guess a key, the 401 response to an invalid key is delayed by one second. The number of
 responses that can be delayed at one time is limited, so the delay costs the node almost nothing.
@@ -334,7 +335,7 @@ class ApiKeyAuthenticator:
         return self._temporary_caller(name, address, client) or self._refuse(address)
 
     def backend_caller(self, request: Request) -> Caller | Awaitable[Caller]:
-        """Identify the caller of a request, also accepting the ways in which Centrifugo's API clients send a key.
+        """Identify the caller of a request that may come from a client library for Centrifugo's API.
 
         The key may be in ``X-API-Key``, ``Authorization: apikey`` or the ``api_key`` query parameter. If none of these
         is present, the ``caller`` method identifies the caller.

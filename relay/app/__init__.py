@@ -130,9 +130,9 @@ class Reply:
 
 
 HANDLER_EXCEPTIONS: Final = (*APPLICATION_EXCEPTIONS, GeneratorExit)
-"""The exceptions from a handler that are caught, and fail only the current call.
+"""The exceptions that are caught from a handler, so that they fail only the current call.
 
-``GeneratorExit`` is included because these are caught outside any coroutine, where it has no special meaning.
+``GeneratorExit`` is included because the code that catches them is not a coroutine, and need not let it propagate.
 """
 
 

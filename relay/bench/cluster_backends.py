@@ -1,4 +1,4 @@
-"""``relay bench engine``: compares the ways of connecting three nodes: relay's own links, Redis and NATS.
+"""``relay bench engine``: compares relay's own links, Redis and NATS as ways of connecting three nodes.
 
 Each of these is called an engine. Every engine is measured under three loads:
 

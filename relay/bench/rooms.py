@@ -1,4 +1,4 @@
-"""Benchmarks a game room with 16 players that advances 20 times a second.
+"""Benchmarks a game room that has 16 players and is updated 20 times a second.
 
 It measures the node's CPU usage, and how long a player's input takes to appear in the state that the others receive.
 

@@ -201,8 +201,8 @@ def serve(**options: Any) -> None:
     RELAY_FROM_METADATA (JSON) in its environment. Its standard output is the reply. If it exits with a non-zero status,
     the caller gets an error containing its standard error.
 
-    If COMMAND is a single argument, the shell runs it. If it is several arguments, the first is the program to run; put
-    -- before them.
+    If COMMAND is a single argument, the shell runs it. Otherwise, its first word is the program to run and the rest are
+    that program's arguments. In that case, put -- before COMMAND.
     """
     _run("serve", options)
 

@@ -32,7 +32,7 @@ PIECE_BYTES: Final = 512
 TURNS: Final = 20
 """How many event loop iterations to poll for before starting to sleep between polls.
 
-That is long enough for a reader that is already waiting to read the line.
+If the reader is already waiting for input, it consumes the line within that time.
 """
 PAUSE_S_MIN: Final = 0.0005
 PAUSE_S_MAX: Final = 0.05

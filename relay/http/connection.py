@@ -367,7 +367,10 @@ class HttpConnection(TimerEntry):
         self.watch()
 
     def dataReceived(self, data: bytes) -> None:
-        """Pass data to the current request's body, or buffer it as later requests. Discard it if closing."""
+        """Pass data to the current request's body, or buffer it if it belongs to a later request.
+
+        While the connection is closing, data is discarded.
+        """
         exchange = self.exchange
         body = None if exchange is None else exchange.body
         if self._ending or (body is not None and body.failure is not None):

@@ -2,9 +2,9 @@
 
 In the diagram, ``body_s`` and ``answer_s`` are the route's timeouts for receiving the body and for the handler.
 
-handling ──the handler returns──▶ responding ──all is written──▶ finished
-  │ body_s, answer_s                │ the client stops reading, or the body fails
-  ▼ 408, 503                        ▼ aborted, so the client can tell that the response is incomplete
+    handling ──the handler returns──▶ responding ──all is written──▶ finished
+      │ body_s, answer_s                │ the client stops reading, or the body fails
+      ▼ 408, 503                        ▼ aborted, so the client can tell that the response is incomplete
 """
 
 from __future__ import annotations

@@ -21,8 +21,8 @@ NAME_CHARACTERS_MAX: Final = 40
 def known_parameters(pairs: Iterable[tuple[str, str]], known: Collection[str]) -> list[tuple[str, str]]:
     """Return the ``known`` parameters, ignoring those that libraries, caches and links add, such as ``_=1700``.
 
-    Raises ``HttpError`` if an unknown name resembles a known one. It is probably a misspelling, which the caller would
-    not notice if it were ignored.
+    Raises ``HttpError`` if an unknown name resembles a known one. Such a name is probably misspelled, and ignoring it
+    would hide the mistake from the caller.
     """
     found = []
     for name, value in pairs:

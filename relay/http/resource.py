@@ -33,7 +33,7 @@ This is needed because ``twisted.web`` has no timeout of its own while it sends 
 
 
 class RouteResource(Resource):
-    """A resource that passes each request for a path beneath it to the matching route.
+    """A resource that handles all paths below its own, by passing each request to the matching route.
 
     Routes see paths relative to the resource, so it works under any prefix. Routes that take over the connection, such
     as WebSocket upgrades, are not supported.

@@ -98,7 +98,7 @@ class TurnProcedures:
     """Issues TURN credentials. They expire no later than the credentials of the session that requests them.
 
     Args:
-        issue: Creates the credentials, given the realm, the user and their maximum lifetime in seconds. It may raise
+        issue: Creates the credentials, given the realm, the user and the maximum lifetime in seconds. It may raise
             ``Unsupported``.
     """
 

@@ -28,9 +28,9 @@ log = Logger(namespace="relay.core.clock_watch")
 class ClockWatch:
     """Provides wall-clock time, and reports jumps in it.
 
-    Use ``now`` instead of the system clock for calculations. After the system clock jumps, ``now`` changes only at the
-    moment when the listeners are notified. When you receive a wall-clock time from outside, call ``look`` first to
-    detect any recent jump.
+    Use ``now`` instead of the system clock for calculations. If the system clock jumps, ``now`` does not follow it
+    until the listeners are notified. When you receive a wall-clock time from outside, call ``look`` first to detect any
+    recent jump.
 
     Attributes:
         tell: The listeners. Each is called with the size of a jump in seconds, which is negative if the clock went

@@ -53,8 +53,8 @@ Request = TypeVar("Request", bound=TrackedRequest)
 class RequestTable(dict[int, Request]):
     """Maps request numbers to pending requests, oldest first.
 
-    This class is a dict, so adding, finding and removing a request have no Python call overhead. To keep requests
-    cheap, they also have no timers of their own. Instead, the owner calls ``pop_expired`` periodically.
+    This class is a dict, so that requests can be added, found and removed without the cost of a Python call. Requests
+    have no timers of their own, which would also be expensive. Instead, the owner calls ``pop_expired`` periodically.
 
     Args:
         last_number: The first request gets the number after this one. If an answer to an earlier process could still

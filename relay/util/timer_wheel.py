@@ -56,7 +56,10 @@ class TimerCall(TimerEntry):
 
 
 class TimerWheel:
-    """Groups deadlines into buckets of ``tick_s`` seconds, and on each tick fires those that are due."""
+    """Groups deadlines into buckets that each cover ``tick_s`` seconds.
+
+    On each tick, it fires the deadlines in the buckets whose time has passed.
+    """
 
     __slots__ = ("_buckets", "_next", "_slot", "clock", "tick_s")
 

@@ -1,8 +1,8 @@
 """Merges one page of a list from each node into a single page.
 
 Every node receives the same cursor, and returns its first rows after that cursor. All of these rows are then sorted
-together. The merged list is known to be complete only as far as the page that ends earliest, because that node may have
-more rows. To return 50 rows, it is therefore necessary to request 50 from every node.
+together. A node may have more rows after the end of its page, so the merged list is known to be complete only up to the
+end of the page that ends earliest. To return 50 rows, it is therefore necessary to request 50 from every node.
 
 A cursor has the same meaning on every node, so any node can answer the request for the next page. It also stays valid
 when rows are added or removed.

@@ -43,7 +43,7 @@ log = Logger(namespace="relay.admin.errands")
 CHUNK_BYTES: Final = 131_072
 """The maximum size of a reply chunk.
 
-Replies share the link between the nodes with client messages, which a large chunk would delay.
+Client messages use the same link between the nodes, and a large chunk would delay them.
 """
 REALM: Final = "-"
 """A placeholder realm, because every message between nodes must have one.
@@ -58,7 +58,7 @@ class RemoteRequest(msgspec.Struct, array_like=True, frozen=True):
     """The body of a forwarded request. Later versions may append fields.
 
     Attributes:
-        may: Maps each action to the name patterns for which the caller is permitted to perform it.
+        may: The caller's permissions. Each action, such as publish, maps to the name patterns that it may use.
         user: The user that the permissions apply to.
         only: For a list operation, the names of the rows to return instead of a page.
     """

@@ -117,7 +117,7 @@ class ChannelOperations:
     async def _without_subscribers(
         self, request: ListChannels, caller: Caller, fits: Callable[[str], bool], rank: Callable[[str], int] | None
     ) -> Collection[str]:
-        """Return additional candidates for the requested page, which need not have subscribers.
+        """Return the channels that may belong on the requested page even if they have no subscribers.
 
         These are channels that have a stored history or recent publications.
         """

@@ -1,7 +1,7 @@
 """The ``trace`` admin operation, which reports how each message is processed, step by step, on all nodes.
 
-MessageTracer (this node) ──┐
-FanoutStream (other nodes) ─┴─▶ TraceAssembler: one trace per message ─▶ the caller
+    MessageTracer (this node) ──┐
+    FanoutStream (other nodes) ─┴─▶ TraceAssembler: one trace per message ─▶ the caller
 """
 
 from __future__ import annotations

@@ -155,7 +155,7 @@ class Pages:
     Attributes:
         rows: The reply field that holds the rows. By default they are sorted by their first field.
         ranks: Maps a request's ``order`` to the column by which to sort the rows instead, in descending order.
-        tie: Converts a row's first field to a value that orders rows whose sort column is equal.
+        tie: Converts a row's first field to a secondary sort key, which breaks ties between rows.
         whole: The values of ``order`` for which the list has only one page.
     """
 

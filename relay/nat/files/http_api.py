@@ -1,12 +1,12 @@
 """The file store's HTTP API: tus 1.0.0 uploads (https://tus.io) and range downloads (RFC 9110 section 14).
 
-POST /files         Start an upload. Takes ``Upload-Length``, and ``Upload-Metadata`` with ``filename`` and
-                    optionally ``to`` and ``keep_s``. The body may contain the start of the file.
-HEAD /files/ID      With ``Tus-Resumable``, return the upload offset.
-PATCH /files/ID     Append data.
-DELETE /files/ID    Delete the file.
-GET /files/ID       Download the file or one range. The sender and the recipient may do this, and so may anyone who
-passes the file's secret key as ``?key=``.
+    POST /files         Start an upload. Takes ``Upload-Length``, and ``Upload-Metadata`` with ``filename`` and
+                        optionally ``to`` and ``keep_s``. The body may contain the start of the file.
+    HEAD /files/ID      With ``Tus-Resumable``, return the upload offset.
+    PATCH /files/ID     Append data.
+    DELETE /files/ID    Delete the file.
+    GET /files/ID       Download the file or one range. The sender and the recipient may do this, and so may anyone
+                        who passes the file's secret key as ``?key=``.
 """
 
 from __future__ import annotations

@@ -2,11 +2,11 @@
 
 Each address belongs to one of these scopes:
 
-never       unspecified, multicast, broadcast, reserved; IPv6 that embeds IPv4 (6to4, Teredo, NAT64)
-machine     loopback
-link        link-local, which includes cloud metadata services
-private     other non-global addresses: RFC 1918, carrier-grade 100.64/10, unique local, documentation
-public      everything else
+    never       unspecified, multicast, broadcast, reserved; IPv6 that embeds IPv4 (6to4, Teredo, NAT64)
+    machine     loopback
+    link        link-local, which includes cloud metadata services
+    private     other non-global addresses: RFC 1918, carrier-grade 100.64/10, unique local, documentation
+    public      everything else
 """
 
 from __future__ import annotations

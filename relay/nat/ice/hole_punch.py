@@ -10,10 +10,11 @@ Each side sends probe datagrams to the other until a probe is answered. The side
                                                     │ "many"; the other then probes random ports
                                                     └─ a probe is answered: ``found``
 
-Some NATs have no firewall. If a datagram from the peer reaches such a NAT before the host behind it has sent anything
-to that peer, the NAT assigns the host a different port. To avoid this, the first probes have a low time-to-live (TTL).
-They create a mapping in the local NAT, but expire before they reach the remote NAT. Each step waits for the peer's
-signal instead of a timer, so a late signal or a stalled process only delays the attempt.
+The first probes have a low time-to-live (TTL), so they create a mapping in the local NAT but expire before they reach
+the remote NAT. This matters if the remote NAT has no firewall. If a probe reached that NAT before the peer had sent
+anything, the NAT would give the peer a different port from the one that was announced.
+
+Each step waits for the peer's signal instead of a timer, so a late signal or a stalled process only delays the attempt.
 
 A probe is a STUN binding request signed with a per-attempt key (RFC 8445 section 7.2.2). The side that receives a probe
 replies to it, and also sends a probe of its own to the address from which it came.

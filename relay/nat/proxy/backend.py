@@ -70,7 +70,8 @@ class BackendConnection(protocol.Protocol):
     def dataReceived(self, data: bytes) -> None:
         """Pass data to the object that is using the connection.
 
-        If the connection is idle, abort it. Otherwise the data could be mistaken for the response to the next request.
+        Data that arrives on an idle connection could be mistaken for the response to the next request, so in that case
+        the connection is aborted.
         """
         if self.user is None:
             self.backend.forget(self)

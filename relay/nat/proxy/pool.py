@@ -2,12 +2,12 @@
 
 A pool uses one of these policies:
 
-round_robin        Each backend in turn.
-weighted           Smooth weighted round robin: weights 2 and 1 give a b a, not a a b.
-least_connections  The backend with the fewest requests in flight relative to its weight.
-two_choices        The less loaded of two random backends, so that nodes do not all pick the same one.
-hash               Rendezvous hashing: adding or removing a backend affects only the keys that map to it.
-cookie             Sticky sessions: new clients are balanced by weight, and a cookie keeps each on its backend.
+    round_robin        Each backend in turn.
+    weighted           Smooth weighted round robin: weights 2 and 1 give a b a, not a a b.
+    least_connections  The backend with the fewest requests in flight relative to its weight.
+    two_choices        The less loaded of two random backends, so that nodes do not all pick the same one.
+    hash               Rendezvous hashing: adding or removing a backend affects only the keys that map to it.
+    cookie             Sticky sessions: new clients are balanced by weight, and a cookie keeps each on its backend.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """A TURN allocation and its packet forwarding (RFC 8656 sections 9 to 12).
 
-An allocation is a UDP port on the server, the relayed port, that sends and receives datagrams on behalf of one client.
-A permission allows traffic to and from one peer's IP address. A channel is a short number that stands for a peer's
-address and port.
+An allocation gives one client a UDP port on the server, called the relayed port. The server uses that port to send and
+receive datagrams on the client's behalf. A permission allows traffic to and from one peer's IP address. A channel is a
+short number that stands for a peer's address and port.
 
 ::
 
@@ -147,7 +147,7 @@ class Allocation:
     def to_peer(self, run: list[bytes], peer: Place, leaves: bool) -> None:
         """Relay datagrams to a permitted peer, subject to the quotas.
 
-        ``leaves`` is False if the peer is another allocation on this node, which receives them directly.
+        ``leaves`` is False if the peer is another allocation on this node, to which the datagrams are passed directly.
         """
         account, traffic = self.account, self.traffic
         size = sum(map(len, run))

@@ -3,13 +3,13 @@
 ``allow`` and ``deny`` are lists of networks in the TURN settings, and ``address_policy`` defines the scope ``never``.
 The first row that matches the peer's address applies:
 
-Peer address                                       Allowed destinations
-in ``deny``, or of scope ``never``                 none
-of this host, and listed in ``allow`` as a /32     all ports except the node's listening ports
-the address of the relayed ports                   other allocations on this node
-any other address of this host                     none
-public, or in ``allow``                            all ports
-loopback, link-local or private                    none
+    Peer address                                       Allowed destinations
+    in ``deny``, or of scope ``never``                 none
+    of this host, and listed in ``allow`` as a /32     all ports except the node's listening ports
+    the address of the relayed ports                   other allocations on this node
+    any other address of this host                     none
+    public, or in ``allow``                            all ports
+    loopback, link-local or private                    none
 """
 
 from __future__ import annotations
