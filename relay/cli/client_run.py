@@ -264,7 +264,7 @@ async def _sub(client: Client, options: Options) -> int:
         if recover and each.recovered is False:
             print(f"relay: {each.name}: the requested history is not available", file=sys.stderr)
     if not as_json:
-        print(f"relay: listening as {client.welcome.user or 'nobody'}", file=sys.stderr)
+        print(f"relay: listening as {client.welcome.user or 'an anonymous user'}", file=sys.stderr)
     closed = asyncio.ensure_future(client.wait_closed())
     closed.add_done_callback(lambda done: None if done.cancelled() else end(done.result()))
     try:
@@ -489,7 +489,8 @@ async def _presence(client: Client, options: Options) -> int:
         show_result(as_json, {"channel": channel, "count": members.count}, str(members.count))
         return 0
     for member in members.members:
-        words = [member.user or "(nobody)", member.device, member.role, f"since {local(member.since)}", member.session]
+        user = member.user or "(anonymous)"
+        words = [user, member.device, member.role, f"since {local(member.since)}", member.session]
         if member.info is not None:
             words.append(json.dumps(member.info, ensure_ascii=False))
         show_result(as_json, to_builtins(member), "  ".join(filter(None, words)))

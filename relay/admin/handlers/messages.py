@@ -81,6 +81,7 @@ class MessageOperations:
         self._requester = requester
         dispatcher.register(table.PUBLISH, self._publish)
         dispatcher.register(table.PUSH, self._push)
+        dispatcher.register(table.ENQUEUE, self._enqueue)
         dispatcher.register(table.CALL, self._call)
         dispatcher.register(table.BROADCAST, self._broadcast)
         dispatcher.register(table.BATCH, self._batch)
@@ -107,6 +108,10 @@ class MessageOperations:
         frame = Message(kinds.PUSH, request.name, body, codec, 0, SEQ, fields or None)
         found = self._requester.ask(caller, self._router.push, frame)
         return _pushed(found) if isinstance(found, Message) else then(_pushed, found)
+
+    def _enqueue(self, request: table.EnqueueRequest, caller: Caller) -> Pushed | Awaitable[Pushed]:
+        """Add a message to a queue, which is a push with the queue as its target."""
+        return self._push(Push(**msgspec.structs.asdict(request) | {"name": request.name or request.queue}), caller)
 
     def _call(self, request: Call, caller: Caller) -> Called | Awaitable[Called]:
         """Call a procedure and return its result."""

@@ -67,6 +67,7 @@ RULES: Final[dict[str, Schema]] = {
 EXAMPLES: Final[dict[str, Schema]] = {
     "publish": {"channel": "room.1", "body": {"text": "hi"}},
     "push": {"name": "order.ready", "user": "ann", "body": {"order": 17}},
+    "enqueue": {"queue": "mails", "body": {"to": "ann"}},
     "call": {"name": "price.of", "body": {"item": "tea"}},
 }
 

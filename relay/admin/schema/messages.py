@@ -54,6 +54,18 @@ class Published(Reply, frozen=True, kw_only=True, omit_defaults=True):
     repeated: Annotated[bool, field(4, "true: a duplicate of a message with the same `idempotency_key`")] = False
 
 
+_DeliverAt = Annotated[
+    int,
+    field(
+        27, "in queues and inboxes: earliest delivery, Unix time in ms", ge=0, le=WHOLE_MAX,
+        # A smaller value would be in seconds, or a relative delay.
+        extra_json_schema={"anyOf": [{"const": 0}, {"minimum": YEAR_2001_MS}]},
+    ),
+]  # fmt: skip
+_Priority = Annotated[Annotated[int, Meta(ge=0, lt=PRIORITY_LEVELS)] | None, field(28, "0 is delivered first")]
+_OrderingKey = Annotated[str, field(29, "messages with the same key are processed one at a time, in order")]
+
+
 class Push(Content, frozen=True, kw_only=True):
     """Request to send a one-way message to a user, a device, a session, all sessions, a queue or a procedure."""
 
@@ -69,16 +81,19 @@ class Push(Content, frozen=True, kw_only=True):
         Annotated[int, Meta(ge=0, le=2)] | None,
         field(26, "QoS for a user: 0: connected sessions only; 1: the inbox; 2: the inbox, once per `idempotency_key`"),
     ] = None
-    deliver_at: Annotated[
-        int,
-        field(
-            27, "in queues and inboxes: earliest delivery, Unix time in ms", ge=0, le=WHOLE_MAX,
-            # A smaller value would be in seconds, or a relative delay.
-            extra_json_schema={"anyOf": [{"const": 0}, {"minimum": YEAR_2001_MS}]},
-        ),
-    ] = 0  # fmt: skip
-    priority: Annotated[Annotated[int, Meta(ge=0, lt=PRIORITY_LEVELS)] | None, field(28, "0 is delivered first")] = None
-    ordering_key: Annotated[str, field(29, "messages with the same key are processed one at a time, in order")] = ""
+    deliver_at: _DeliverAt = 0
+    priority: _Priority = None
+    ordering_key: _OrderingKey = ""
+
+
+class EnqueueRequest(Content, frozen=True, kw_only=True):
+    """Request to add a message to a queue."""
+
+    queue: Annotated[str, name(25, "the queue", True)]
+    name: Annotated[str, name(20, "message name that the consumer sees; default: the queue's name")] = ""
+    deliver_at: _DeliverAt = 0
+    priority: _Priority = None
+    ordering_key: _OrderingKey = ""
 
 
 class Pushed(Reply, frozen=True, kw_only=True, omit_defaults=True):
@@ -175,6 +190,10 @@ PUBLISH: Final = Operation(
 PUSH: Final = Operation(
     name="push", about="Send a message to a user, a device, a session, all sessions, a queue or a procedure.",
     request=Push, reply=Pushed, permission="publish", repeatable=False,
+)  # fmt: skip
+ENQUEUE: Final = Operation(
+    name="enqueue", about="Add a message to a queue.",
+    request=EnqueueRequest, reply=Pushed, permission="publish", repeatable=False,
 )  # fmt: skip
 CALL: Final = Operation(
     name="call", about="Call a procedure or a user, and return the result.",

@@ -49,6 +49,14 @@ class QueueTests(ApiCase):
         self.assertEqual(self.done("queue.purge", queue="mail"), {"messages": 3})
         self.assertEqual(self.done("queue.peek", queue="mail"), {"messages": [], "more": False})
 
+    def test_enqueue_names_the_message_after_its_queue_by_default(self):
+        self.done("enqueue", queue="mail", text="one")
+        self.done("enqueue", queue="mail", name="letter", text="two")
+        found = self.done("queue.peek", queue="mail")["messages"]
+        self.assertEqual([(each["name"], each["text"]) for each in found], [("mail", "one"), ("letter", "two")])
+        self.send("enqueue", b'{"queue": "", "name": "mail"}')
+        self.assertEqual(self.answer().status, 422)
+
     def test_rates_depth_and_age_are_listed(self):
         """The age is that of the oldest message that has not been acknowledged."""
         started = self.core.clock.seconds()
