@@ -423,9 +423,9 @@ class Application:
             answer.fail(self._error_for_caller(method, error, answer))
 
     def _failed(self, failure: Failure, method: Method, answer: IResponder | None) -> None:
-        told = self._error_for_caller(method, failure.value, answer, failure)
+        caller_error = self._error_for_caller(method, failure.value, answer, failure)
         if answer is not None:
-            answer.fail(told)
+            answer.fail(caller_error)
 
     def _error_for_caller(
         self,

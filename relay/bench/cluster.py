@@ -185,10 +185,10 @@ def _interest(rounds: int) -> list[Measurement]:
     interest = LocalInterest(1)
     for number in range(CHANNELS):
         interest.put((CHANNEL, "default", f"room.number.{number}"), HERE)
-    told = [_tell(interest) for _ in range(rounds)]
+    step_times = [_tell(interest) for _ in range(rounds)]
     return [
-        Measurement(f"{CHANNELS:,} channels told to a new node", median(map(sum, told)), "s", TOLD_S_MAX),
-        Measurement("  the longest step", median(map(max, told)) * 1000, "ms", STEP_MS_MAX),
+        Measurement(f"{CHANNELS:,} channels told to a new node", median(map(sum, step_times)), "s", TOLD_S_MAX),
+        Measurement("  the longest step", median(map(max, step_times)) * 1000, "ms", STEP_MS_MAX),
     ]
 
 

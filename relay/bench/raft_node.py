@@ -63,12 +63,12 @@ class Counter:
 
 
 class Load:
-    """Keeps ``outstanding`` proposals in flight, and calls ``told`` with the results at the end."""
+    """Keeps ``outstanding`` proposals in flight, and calls ``on_result`` with the results at the end."""
 
     def __init__(
-        self, groups: MultiRaft, warmup_s: float, seconds: float, outstanding: int, size: int, told: Any
+        self, groups: MultiRaft, warmup_s: float, seconds: float, outstanding: int, size: int, on_result: Any
     ) -> None:
-        # ``told`` is a callable.
+        # ``on_result`` is a callable.
         self._group = groups.groups[GROUP]
         self._data = os.urandom(size)
         self._begin = time.perf_counter() + warmup_s
@@ -77,7 +77,7 @@ class Load:
         self._waiting = 0
         self._latencies: list[float] = []
         self._errors: dict[str, int] = {}
-        self._report = told
+        self._report = on_result
         for _ in range(outstanding):
             self._propose()
 

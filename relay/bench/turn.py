@@ -68,9 +68,10 @@ class TurnClient:
     def join(self, peer: Place) -> None:
         """Create an allocation and bind the channel to ``peer``. Raises ``Unavailable``."""
         wanted = {stun.REQUESTED_TRANSPORT: 17}
-        told = self._ask(stun.ALLOCATE, wanted).attributes
-        self._credentials = {stun.USERNAME: self._user[0], stun.REALM: told[stun.REALM], stun.NONCE: told[stun.NONCE]}
-        self._key = hashlib.md5(f"{self._user[0]}:{told[stun.REALM]}:{self._user[1]}".encode()).digest()
+        challenge = self._ask(stun.ALLOCATE, wanted).attributes
+        realm, nonce = challenge[stun.REALM], challenge[stun.NONCE]
+        self._credentials = {stun.USERNAME: self._user[0], stun.REALM: realm, stun.NONCE: nonce}
+        self._key = hashlib.md5(f"{self._user[0]}:{realm}:{self._user[1]}".encode()).digest()
         channel = {stun.CHANNEL_NUMBER: NUMBER, stun.XOR_PEER_ADDRESS: [peer]}
         for method, wishes in ((stun.ALLOCATE, wanted), (stun.CHANNEL_BIND, channel)):
             answer = self._ask(method, wishes)

@@ -54,19 +54,19 @@ class ContentLengthFraming:
 class ChunkedFraming:
     """Decodes a chunked body. Extensions and trailers are discarded, so a trailer cannot be mistaken for a header."""
 
-    __slots__ = ("_kept", "_left", "_other", "_state", "done")
+    __slots__ = ("_left", "_other", "_partial_line", "_state", "done")
 
     def __init__(self) -> None:
         self.done = False
         self._state = self._size
-        self._kept = b""
+        self._partial_line = b""
         self._left = 0
         self._other = 0
 
     def take(self, data: bytes) -> tuple[bytes, bytes]:
-        if self._kept:
-            data = self._kept + data
-            self._kept = b""
+        if self._partial_line:
+            data = self._partial_line + data
+            self._partial_line = b""
         pieces: list[bytes] = []
         at = 0
         if self._state == self._size and not self._left:
@@ -104,7 +104,7 @@ class ChunkedFraming:
             raise BadFraming("a line between chunks is too long")
         if b"\n" in line or line[:-1].find(b"\r") >= 0:
             raise BadFraming("lines between chunks must end with CR LF")
-        self._kept = line
+        self._partial_line = line
 
     def _count(self, size: int) -> None:
         self._other += size

@@ -109,11 +109,11 @@ class SignalingService:
     def __len__(self) -> int:
         return len(self._calls)
 
-    async def call(self, caller: Session, user: str, session: str, device: str, said: CallInvite) -> CallInvite:
+    async def call(self, caller: Session, user: str, session: str, device: str, details: CallInvite) -> CallInvite:
         """Invite a user's clients, or one session, and return the first that accepts.
 
-        ``said`` contains the fields that the caller supplied for the invitation: its application data (``info``) and
-        the connection methods that it supports (``ways``). Raises ``RelayError``.
+        ``details`` contains the fields that the caller supplied for the invitation: its application data (``info``) and
+        the transports that it supports (``ways``). Raises ``RelayError``.
         """
         if bool(user) == bool(session):
             raise errors.BadBody("$direct.call needs one of user and session")
@@ -126,8 +126,8 @@ class SignalingService:
             raise errors.LimitExceeded(f"at most {limit} calls per session (direct.calls_per_session_max)")
         leg, realm = self._join(self._random_id(), caller), caller.realm.name
         leg.calling = True
-        ring = _described(caller, leg.call, said.ways)
-        ring.info = said.info
+        ring = _described(caller, leg.call, details.ways)
+        ring.info = details.info
         wanted = CallTarget(ring, user, session, device, Delegation.of(caller, "direct").patterns)
         nodes = self._nodes(realm, Target(internode.SESSION, session) if session else Target(internode.USER, user))
         ask = Message(kinds.PULL, RING, msgspec.json.encode(wanted), kinds.JSON)
@@ -374,8 +374,8 @@ def _why(refusals: list[BaseException | None]) -> errors.RelayError:
         return errors.Refused("none of the user's clients accepts direct connections")
     if any(isinstance(each, errors.DeadlineExceeded) for each in there):
         return errors.Refused("no client accepted the call in time", temporary=True)
-    told = (errors.Refused, errors.Denied, errors.LimitExceeded, errors.Unavailable)
-    return next((each for each in there if isinstance(each, told)), errors.Refused("the call was declined"))
+    reportable = (errors.Refused, errors.Denied, errors.LimitExceeded, errors.Unavailable)
+    return next((each for each in there if isinstance(each, reportable)), errors.Refused("the call was declined"))
 
 
 def _call_in(text: bytes) -> str:

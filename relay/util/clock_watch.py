@@ -41,7 +41,7 @@ class ClockWatch:
         self.tell: list[Callable[[float], object]] = []
         self._clock = clock
         self._wall = wall
-        self._ahead_s = self._told_s = wall() - clock.seconds()
+        self._ahead_s = self._reported_ahead_s = wall() - clock.seconds()
         self._next: IDelayedCall | None = None
 
     def now(self) -> float:
@@ -65,9 +65,9 @@ class ClockWatch:
     def look(self) -> float:
         """Compare the clocks now, report any jump, and return the Unix time in seconds."""
         self._ahead_s = self._wall() - self._clock.seconds()
-        by_s = self._ahead_s - self._told_s
+        by_s = self._ahead_s - self._reported_ahead_s
         if abs(by_s) >= STEP_S:
-            self._told_s = self._ahead_s
+            self._reported_ahead_s = self._ahead_s
             self._tell(by_s)
         return self.now()
 

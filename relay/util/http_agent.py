@@ -23,7 +23,7 @@ class PersistentAgent:
 
     def __init__(self, reactor: Any) -> None:
         self.pool = HTTPConnectionPool(reactor)
-        self._kept = Agent(reactor, pool=self.pool)
+        self._pooled = Agent(reactor, pool=self.pool)
         self._new = Agent(reactor)
 
     def request(
@@ -42,4 +42,4 @@ class PersistentAgent:
                 failure.raiseException()
             return self._new.request(method, uri, headers, bodyProducer)
 
-        return self._kept.request(method, uri, headers, bodyProducer).addErrback(again)
+        return self._pooled.request(method, uri, headers, bodyProducer).addErrback(again)

@@ -46,10 +46,10 @@ def answer(datagram: bytes, source: Place) -> bytes | None:
     return None if response is None else response.datagram
 
 
-def answer_at(datagram: bytes, source: Place, corners: AlternateAddresses | None) -> BindingResponse | None:
+def answer_at(datagram: bytes, source: Place, own_addresses: AlternateAddresses | None) -> BindingResponse | None:
     """Return the response to ``datagram``, or None to ignore it.
 
-    ``corners`` contains the server's two addresses, or is None if the server has only one.
+    ``own_addresses`` contains the server's two addresses, or is None if the server has only one.
     """
     try:
         request = stun.decode(datagram)
@@ -60,16 +60,16 @@ def answer_at(datagram: bytes, source: Place, corners: AlternateAddresses | None
     requested = request.attributes
     change = requested.get(stun.CHANGE_REQUEST, 0) & (CHANGE_HOST | CHANGE_PORT)
     unknown = stun.unknown_in(request)
-    if corners is None:
+    if own_addresses is None:
         unknown += (stun.CHANGE_REQUEST,) * bool(change) + (stun.RESPONSE_PORT,) * (stun.RESPONSE_PORT in requested)
     if unknown:
         refusal = {stun.ERROR_CODE: (stun.UNKNOWN_ATTRIBUTE, ""), stun.UNKNOWN_ATTRIBUTES: unknown}
         return BindingResponse(stun.reply(request, refusal), source)
     seen = stun.plain(source)
     attributes: dict[int, Any] = {stun.XOR_MAPPED_ADDRESS: seen}
-    if corners is None:
+    if own_addresses is None:
         return BindingResponse(stun.reply(request, attributes), source)
-    own, other = corners
+    own, other = own_addresses
     origin = (other if change & CHANGE_HOST else own)[0], (other if change & CHANGE_PORT else own)[1]
     attributes |= {stun.OTHER_ADDRESS: other, stun.RESPONSE_ORIGIN: origin, stun.MAPPED_ADDRESS: seen}
     return BindingResponse(
