@@ -14,8 +14,9 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from relay.errors import RelayError
+    from relay.interfaces.links import CallRoute, LinkRoute
     from relay.wire.internode import Done, MessageOrigin, NodeInfo, PresenceQuery, QueueRequest, Target
-    from relay.wire.message import Message
+    from relay.wire.message import Fields, Message
 
 
 class IStartupSync(Interface):
@@ -54,16 +55,19 @@ class IRemoteNodes(Interface):
     def tell(realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
         """Send ``message`` to the recipients that ``target`` describes."""
 
-    def push(realm: str, user: str, stamp: bytes, frame: bytes) -> bool:
-        """Forward an unacknowledged push to ``user``. This is the fast path's version of ``tell``.
+    def event_route(realm: str, channel: str) -> LinkRoute | None:
+        """Return the fast path's equivalent of ``publish``, or None if no other node has subscribers."""
 
-        Args:
-            stamp: The encoded sender fields.
-            frame: The binary frame, without the sender.
+    def push_route(realm: str, user: str) -> LinkRoute | None:
+        """Return the fast path's equivalent of ``tell`` for ``user``, or None if the user is on no other node."""
 
-        Returns:
-            False if nothing was sent, because no node has the user or one of them needs the slow path.
-        """
+    def call_route(
+        node: int, realm: str, target: Target, sender: Any, plan: object, fields: Fields | None, is_only: bool
+    ) -> CallRoute:
+        """Return the fast path's equivalent of ``pull``. The last three arguments are stored in the result."""
+
+    def await_counts(nodes: int, done: Done) -> int:
+        """Start waiting for the delivery counts of a record for ``nodes``, and return the number that it must have."""
 
     def others() -> Sequence[NodeInfo]:
         """Return the other nodes, including recently lost ones."""
@@ -91,6 +95,9 @@ class IRemoteNodes(Interface):
         Returns:
             A bitmask that contains only the chosen node. It is 0 if this node was chosen or there is no provider.
         """
+
+    def candidates(realm: str, name: str) -> int:
+        """Return a bitmask of the other nodes that ``choose`` considers for a call without a label or key."""
 
     def policy(realm: str, name: str) -> str:
         """Return the policy with which other nodes provide procedure ``name``, or "" if none does."""

@@ -7,7 +7,7 @@
 ========================================  ==============================================================================
 ``exchange``                              assembles the parts
 ``outbound``, ``inbound``                 what local clients send to other nodes, and what other nodes send here
-``fastpath``                              incoming plain pushes, handled in compiled code
+``fastpath``                              incoming plain messages, handled in compiled code
 ``remote_calls``, ``provider_selection``  RPC calls between nodes, and the choice of the node that serves one
 ``queries``                               queries to several nodes, and their answers
 ``internal_rpc``                          requests that workers and leaders make on their own behalf

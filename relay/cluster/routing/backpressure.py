@@ -45,6 +45,11 @@ class PeerBackpressure:
             neighbour.latest[latest_key(message) or ""] = record
         return False
 
+    def space(self, peer: PeerNode) -> int:
+        """Return how many bytes can be sent to a peer before a sender might be paused or a record be dropped."""
+        most = peer.frame_bytes_max - 1
+        return min(most, self._queue_bytes_max // 2 - self._batcher.waiting_bytes(peer)) if peer.busy else most
+
     def _catch_up(self, neighbour: PeerNode) -> None:
         """Send the saved ``latest`` events once the queue has drained."""
         if self._batcher.waiting_bytes(neighbour) * 2 > self._queue_bytes_max:

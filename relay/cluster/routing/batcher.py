@@ -51,10 +51,10 @@ class RecordBatcher:
         self._queue_bytes_max = queue_bytes_max
         self._scheduled = False
 
-    def send(self, peer: PeerNode, record: bytes) -> None:
-        """Queue ``record`` to be sent at the end of this reactor iteration."""
+    def send(self, peer: PeerNode, record: bytes, count: int = 1) -> None:
+        """Queue ``record``, or ``count`` joined records, to be sent at the end of this reactor iteration."""
         peer.records.append(record)
-        peer.sent += 1
+        peer.sent += count
         peer.size += len(record)
         if not self._scheduled:
             self.flush_later()

@@ -80,12 +80,13 @@ RESET: Final = 1
 BEGIN: Final = 1
 """Marks an INTEREST_ACK record that asks the peer to start sending its interest on a new link."""
 
+NO_REALM: Final = b"-"
+"""The realm of a REPLY or FURTHER record, which its number identifies."""
 ORIGINS_KNOWN_MAX: Final = 20_000
 """The size of the sender cache, which is cleared when it is full."""
 
 _HEAD: Final = Struct("<IBB")
 _MESSAGE: Final = Struct("<IBBIHH")
-_TARGETED: Final = Struct("<IBBIHHB")  # with the length of the realm
 _MESSAGE_HEADER: Final = Struct("<IHH")
 _NUMBERED: Final = Struct("<IBBI")
 _NUMBER: Final = Struct("<I")
@@ -143,13 +144,6 @@ def message_record(realm: bytes, message: Message, target: bytes = b"", number: 
     length = _MESSAGE_FIXED_BYTES + len(origin) + len(target) + len(frame)
     head = _MESSAGE.pack(length, op or (TARGETED if target else EVENT), 0, number, len(origin), len(target))
     return b"".join((head, origin, target, frame))
-
-
-def targeted_record(realm: bytes, stamp: bytes, target: bytes, frame: bytes) -> bytes:
-    """Build an unnumbered TARGETED record from parts that are already encoded. ``stamp`` is the sender's fields."""
-    origin, size = 1 + len(realm) + len(stamp), len(target)
-    head = _TARGETED.pack(_MESSAGE_FIXED_BYTES + origin + size + len(frame), TARGETED, 0, 0, origin, size, len(realm))
-    return b"".join((head, realm, stamp, target, frame))
 
 
 class OriginCache:

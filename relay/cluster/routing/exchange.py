@@ -9,7 +9,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from relay.cluster.routing.codec import PeerInfo, encode, message_record
 from relay.cluster.routing.directory import InterestDirectory
-from relay.cluster.routing.fastpath import FastPathPushes
+from relay.cluster.routing.fastpath import FastPathArrivals
 from relay.cluster.routing.inbound import InboundDispatcher
 from relay.cluster.routing.interest import OCCUPIED, STEP, Key, LocalInterest
 from relay.cluster.routing.interest_announcer import InterestAnnouncer
@@ -98,7 +98,10 @@ class MessageExchange:
     def start(self) -> None:
         """Start handling incoming records. Links may already be up."""
         lane = self.here.lane
-        self.peers.start(self.arrivals.take if lane is None else FastPathPushes(lane, self.arrivals, self.here).take)
+        if lane is None:
+            self.peers.start(self.arrivals.take)
+        else:
+            self.peers.start(FastPathArrivals(lane, self.arrivals, self.delivery.calls, self.here).take)
 
     def stop(self) -> None:
         """Stop all timers."""

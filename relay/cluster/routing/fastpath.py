@@ -1,8 +1,6 @@
-"""Delivers plain pushes from other nodes through the C fast path (``relay.core.fastpath``).
+"""Passes other nodes' events, pushes, calls and replies to the C fast path (``relay/core/fastpath/arrivals.c``).
 
-A push qualifies if it is addressed to a user, has no flags or fields, needs no response, and all of the user's sessions
-can take binary frames right now. All other records, including malformed ones, go to ``InboundDispatcher`` in their
-original order.
+All records that it does not handle, including malformed ones, go to ``InboundDispatcher`` in their original order.
 """
 
 from __future__ import annotations
@@ -17,9 +15,10 @@ from twisted.python.failure import Failure
 from relay.cluster.routing import codec
 from relay.cluster.routing.inbound import InboundDispatcher
 from relay.cluster.routing.peers import PeerNode
+from relay.cluster.routing.remote_calls import RemoteCalls
 from relay.errors import RemoteProtocolError
 from relay.interfaces import ILocalNode
-from relay.wire.internode import USER, Target
+from relay.wire.internode import Target
 
 log = Logger(namespace="relay.cluster.messages.pushes")
 
@@ -48,33 +47,42 @@ class DecodeCache(dict[bytes, T | None]):
         return found
 
 
-class FastPathPushes:
+class FastPathArrivals:
     """Splits each incoming batch between the compiled function ``arrive`` and the ``InboundDispatcher``."""
 
-    def __init__(self, arrive: Callable[..., tuple[int, int]], arrivals: InboundDispatcher, here: ILocalNode) -> None:
+    def __init__(
+        self, arrive: Callable[..., tuple[int, int]], arrivals: InboundDispatcher, calls: RemoteCalls, here: ILocalNode
+    ) -> None:
         self._here = here
+        self._source = here.source
         self._arrive = arrive
         self._arrivals = arrivals
+        self._calls = calls
         self._origins = DecodeCache(codec.read_origin)
-        self._users = DecodeCache(_user_of)
+        self._targets = DecodeCache(_plain_target)
 
     def take(self, peer: PeerNode, frame: bytes) -> None:
         """Handle all records of a batch in order. Raises ``RemoteProtocolError``."""
-        at, size = 1, len(frame)
+        at, size, link = 1, len(frame), self._calls.link_to(peer)
         while at < size:
-            if self._here.fenced():  # the compiled code would deliver late pushes
+            if self._here.fenced():  # the compiled code would deliver late messages
                 begin, at = at, size
             else:
-                begin, at = self._arrive(frame, at, self._origins, self._users, self._failed)
+                self._source.node = link.node  # a migrating receiver needs to know where an event came from
+                try:
+                    begin, at = self._arrive(link, frame, at, self._origins, self._targets, self._failed)
+                finally:
+                    self._source.node = 0
             if begin < at:
                 self._arrivals.take(peer, frame if at - begin == size - 1 else codec.frame_of([frame[begin:at]]))
 
     def _failed(self, error: Exception) -> None:
         self._arrivals.failed += 1
-        log.failure("delivering a push from another node failed", failure=Failure(error))
+        log.failure("delivering a message from another node failed", failure=Failure(error))
 
 
-def _user_of(packed: bytes) -> str | None:
-    """Return the user that an encoded target names, or None if it has any other fields."""
+def _plain_target(packed: bytes) -> tuple[int, str, int] | None:
+    """Return the type, name and deadline of an encoded target, or None if it has any other fields."""
     target = _TARGET.decode(packed)
-    return target.name if target == Target(USER, target.name) else None
+    plain = target == Target(target.what, target.name, deadline_ms=target.deadline_ms)
+    return (target.what, target.name, target.deadline_ms) if plain else None

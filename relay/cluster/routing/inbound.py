@@ -6,7 +6,6 @@ A message that fails does not affect the others. A record that cannot be decoded
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -117,11 +116,8 @@ class InboundDispatcher:
             reached = self._here.publish(realm, event)
         except Exception as error:  # noqa: BLE001 - one failed message must not block those after it
             self._fail(event, error)
-        if number and reached and self._source.when_stored is not None:
-            # A persistent session counts as reached only once the message is safely stored.
-            self._source.when_stored(partial(self._count, peer, number, reached, reached))
-        elif number:
-            self._count(peer, number, reached, reached)
+        if number:
+            self._calls.link_to(peer).send_counts([(number, reached, reached)], True)
 
     def _tell(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, realm, message, packed = self._origins.read(frame, at, end)

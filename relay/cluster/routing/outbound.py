@@ -18,7 +18,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.cluster.routing.backpressure import PeerBackpressure
-from relay.cluster.routing.codec import ASK, EVENT, TARGETED, encode, message_record, numbered_record, targeted_record
+from relay.cluster.routing.codec import ASK, EVENT, PULL, TARGETED, encode, message_record, numbered_record
 from relay.cluster.routing.device_claims import DeviceClaims, Over
 from relay.cluster.routing.directory import InterestDirectory
 from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, SESSION, WATCHED
@@ -31,11 +31,12 @@ from relay.cluster.routing.remote_calls import RemoteCalls
 from relay.cluster.routing.remote_presence import RemotePresence
 from relay.cluster.routing.startup_sync import StartupSync
 from relay.interfaces import ILocalNode, IRemoteNodes
+from relay.interfaces.links import ANY_SIZE, CallRoute, LinkRoute, LoadKey
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import internode
 from relay.wire.internode import DeliveryTally, Done, NodeInfo, Target
 from relay.wire.kinds import MORE, PUSH
-from relay.wire.message import Message
+from relay.wire.message import Fields, Message
 from relay.wire.names import is_pattern
 
 REALMS_KNOWN_MAX: Final = 10_000
@@ -67,17 +68,17 @@ class RemoteNodes:
         )
         self.providers = ProviderSelector(node, directory, peers, random)
         self.choose = self.providers.choose
+        self.candidates = self.providers.candidates
         self.policy = self.providers.policy
         self.prevails = self.providers.prevails
         self.claims = DeviceClaims(
             node, lambda realm, target, done: self.tell(realm, target, NOTHING, None, done), wheel,
             peers.options.told_s,
         )  # fmt: skip
-        self.calls = RemoteCalls(here, peers.post, self._call_ended)
+        self.calls = RemoteCalls(here, peers.post, self.providers.in_flight)
         self.queries = PendingQueries(wheel, peers.options.answer_s)
         self.comparisons = PresenceResync(peers, self.queries, mirror)
         self.others = partial(_others, peers, self.comparisons)
-        self.push = partial(_push, peers, directory)
         self.backpressure = PeerBackpressure(peers.post, peers.options.queue_bytes_max, wheel)
         self._peers = peers
         self._batcher = peers.post
@@ -189,7 +190,6 @@ class RemoteNodes:
         if peer.busy:
             self.backpressure.has_room(peer, message, b"", sender)  # only pauses the sender; calls are never dropped
         key = self.providers.key_of(realm, target.name)
-        self.providers.in_flight[peer.known.bit, key] += 1
         send_further = self.calls.call(peer, self._realm(realm), key, encode(target), message, on_reply)
         if not message.flags & MORE:
             return send_further
@@ -201,12 +201,53 @@ class RemoteNodes:
 
         return slowly
 
-    def _call_ended(self, node: int, name: str) -> None:
-        """Decrement the number of calls in flight to a node."""
-        in_flight = self.providers.in_flight
-        in_flight[node, name] -= 1
-        if not in_flight[node, name]:
-            del in_flight[node, name]
+    # --- routes for the C fast path -------------------------------------------------------------------------------
+
+    def event_route(self, realm: str, channel: str) -> LinkRoute | None:
+        """Return the route that ``publish`` would use, or None if no other node has subscribers."""
+        nodes = self._directory.members(realm, channel) & self._peers.usable
+        return self._route(EVENT, realm, b"", nodes) if nodes else None
+
+    def push_route(self, realm: str, user: str) -> LinkRoute | None:
+        """Return the route that ``tell`` would use for ``user``, or None if the user is on no other node."""
+        nodes = self._directory.users(realm, user) & self._peers.usable
+        return self._route(TARGETED, realm, encode(Target(internode.USER, user)), nodes) if nodes else None
+
+    def call_route(
+        self, node: int, realm: str, target: Target, sender: Any, plan: object, fields: Fields | None, is_only: bool
+    ) -> CallRoute:
+        """Return the route that ``pull`` would use. The last three arguments are stored in the result."""
+        (peer,) = self._peers.of(node)
+        load = node, self.providers.key_of(realm, target.name)
+        send = partial(self._send_calls, peer, load, sender)
+        return CallRoute(
+            PULL, self._realm(realm), encode(target), node, ANY_SIZE, send, self.calls.link_to(peer), load, plan,
+            fields, is_only,
+        )  # fmt: skip
+
+    def await_counts(self, nodes: int, done: Done) -> int:
+        """Start waiting for the delivery counts of a record for ``nodes``, and return the number that it must have."""
+        number = self.queries.next_number()
+        self.queries.begin(number, nodes, lambda found: done(_tally(found)))
+        return number
+
+    def _route(self, op: int, realm: str, target: bytes, nodes: int) -> LinkRoute:
+        peers = self._peers.of(nodes)
+        if len(peers) == 1:
+            space, send = self.backpressure.space(peers[0]), partial(self._batcher.send, peers[0])
+        else:
+            space, send = min(map(self.backpressure.space, peers)), partial(self._send_to_all, peers)
+        return LinkRoute(op, self._realm(realm), target, nodes, space, send)
+
+    def _send_to_all(self, peers: Sequence[PeerNode], records: bytes, count: int) -> None:
+        for peer in peers:
+            self._batcher.send(peer, records, count)
+
+    def _send_calls(self, peer: PeerNode, load: LoadKey, sender: Any, records: bytes, count: int) -> None:
+        self.providers.in_flight[load] += count
+        if peer.busy:
+            self.backpressure.has_room(peer, NOTHING, b"", sender)
+        self._batcher.send(peer, records, count)
 
     # --- presence queries -----------------------------------------------------------------------------------------
 
@@ -334,22 +375,6 @@ class RemoteNodes:
         """
         others = self._peers.of(self._peers.usable)
         return not any(each.node < self.node and each.about is not None and each.about.reports for each in others)
-
-
-def _push(
-    peers: PeerNodes, directory: InterestDirectory, realm: str, user: str, stamp: bytes, frame: bytes
-) -> bool:
-    """Send a push from the C fast path. Return False, having sent nothing, if it needs the general path."""
-    recipients = peers.of(directory.users(realm, user) & peers.usable)
-    if not recipients:
-        return False
-    record = targeted_record(realm.encode(), stamp, encode(Target(internode.USER, user)), frame)
-    for each in recipients:
-        if each.busy or len(record) >= each.frame_bytes_max:
-            return False
-    for each in recipients:
-        peers.post.send(each, record)
-    return True
 
 
 def _others(peers: PeerNodes, comparisons: PresenceResync) -> list[NodeInfo]:

@@ -80,6 +80,14 @@ class ProviderSelector:
             return name
         return self._best(table, name, 0)[0]
 
+    def candidates(self, realm: str, name: str) -> int:
+        """Return a bitmask of the other nodes that ``choose`` considers for a call without a label or key."""
+        table = self._directory.places.get(realm)
+        if table is None:
+            return 0
+        nodes = sum(table.providers.get(name, ())) & self._peers.usable  # fast path: a literal name
+        return nodes or (sum(self._best(table, name, 0)[1]) if table.providers else 0)
+
     def choose(self, realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: int) -> int:
         """Return the node to call, as a one-bit mask, or 0 to handle the call locally.
 

@@ -9,90 +9,108 @@
 
 The calling node numbers each call. A call is pending until its last reply, an error, a cancellation or the loss of the
 other node. It has no deadline here: the core times calls out and cancels them.
+
+The C fast path does the same for plain calls and their final replies, on the same tables (``relay.interfaces.links``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
 from functools import partial
 
-import msgspec
-
 from relay.cluster.routing.batcher import RecordBatcher
-from relay.cluster.routing.codec import FURTHER, PULL, REPLY, message_record
+from relay.cluster.routing.codec import FURTHER, NO_REALM, PULL, REPLY, message_record
 from relay.cluster.routing.peers import PeerNode
 from relay.core.hub import error_message
 from relay.errors import RelayError
 from relay.interfaces import ILocalNode
-from relay.util.request_table import RequestTable, TrackedRequest
+from relay.interfaces.links import ANY_SIZE, LinkRoute, LoadKey, NodeLink, OnReply, OutgoingCall, ReplyPath
+from relay.util.request_table import RequestTable
 from relay.wire import kinds
-from relay.wire.internode import Target
+from relay.wire.internode import MessageOrigin, Target
 from relay.wire.message import Message
 
-OnReply = Callable[[Message | None], object]
 
+class PeerLink(NodeLink):
+    """The ``NodeLink`` of a peer node."""
 
-class _OutgoingCall(TrackedRequest, msgspec.Struct, eq=False):
-    """A call that this node has made. ``node`` is the providing node, as a one-bit mask."""
+    __slots__ = ("_batcher", "_source", "peer")
 
-    node: int
-    procedure: str
-    on_reply: OnReply
+    def __init__(
+        self, peer: PeerNode, batcher: RecordBatcher, source: MessageOrigin, outgoing: RequestTable[OutgoingCall],
+        in_flight: Counter[LoadKey],
+    ) -> None:  # fmt: skip
+        replies = LinkRoute(REPLY, NO_REALM, b"", peer.known.bit, ANY_SIZE, partial(batcher.send, peer))
+        super().__init__(peer.known.bit, outgoing, in_flight, replies)
+        self.peer = peer
+        self._batcher = batcher
+        self._source = source
+
+    def send_further(self, call: OutgoingCall, part: Message | None) -> None:
+        """Send the next part of an outgoing call, or cancel it if ``part`` is None."""
+        if part is None:
+            _end(self.outgoing.pop(call.number))
+            part = Message(kinds.CANCEL)
+        self._batcher.send(self.peer, message_record(NO_REALM, part, b"", call.number, FURTHER))
+
+    def send_reply(self, number: int, reply: Message) -> None:
+        """Send a reply or error for an incoming call."""
+        if reply.kind != kinds.REPLY or not reply.flags & kinds.MORE:
+            self.incoming.pop(number, None)
+        self._batcher.send(self.peer, message_record(NO_REALM, reply, b"", number, REPLY))
+
+    def send_counts(self, counts: list[tuple[int, int, int]], are_events: bool) -> None:
+        """Acknowledge pushes or events. Each item is a record's number, and the sessions addressed and reached."""
+        when_stored = self._source.when_stored
+        if are_events and when_stored is not None and any(reached for _, _, reached in counts):
+            # A persistent session counts as reached only once the message is safely stored.
+            when_stored(partial(self.send_counts, counts, False))
+        else:
+            self.peer.counts += counts
+            self._batcher.flush_later()
 
 
 class RemoteCalls:
-    """Sends this node's calls to peer nodes, and serves theirs.
+    """Sends this node's calls to peer nodes, and serves theirs. It keeps the counts in ``in_flight`` up to date."""
 
-    Args:
-        on_end: Called with the node (as a one-bit mask) and the procedure when an outgoing call ends for any reason.
-    """
-
-    def __init__(self, local: ILocalNode, batcher: RecordBatcher, on_end: Callable[[int, str], object]) -> None:
+    def __init__(self, local: ILocalNode, batcher: RecordBatcher, in_flight: Counter[LoadKey]) -> None:
         self._local = local
         self._batcher = batcher
-        self._on_end = on_end
-        self._outgoing: RequestTable[_OutgoingCall] = RequestTable()
-        self._incoming: dict[tuple[int, int], Callable[..., None]] = {}
-        """The incoming calls, by the caller's node bit and the call number.
-
-        Each value is a function that accepts the call's next part, or cancels the call if it is given no part.
-        """
+        self._in_flight = in_flight
+        self._outgoing: RequestTable[OutgoingCall] = RequestTable()
+        self._links: dict[int, PeerLink] = {}
 
     def __len__(self) -> int:
-        return len(self._outgoing) + len(self._incoming)
+        return len(self._outgoing) + sum(len(link.incoming) for link in self._links.values())
+
+    def link_to(self, peer: PeerNode) -> PeerLink:
+        """Return the link object of ``peer``."""
+        link = self._links.get(peer.known.bit)
+        if link is None or link.peer is not peer:  # a new peer can reuse the bit of a forgotten one
+            link = PeerLink(peer, self._batcher, self._local.source, self._outgoing, self._in_flight)
+            self._links[link.node] = link
+        return link
 
     def node_lost(self, bit: int) -> None:
         """Fail the calls to a lost node, and cancel the calls from it."""
         for call in self._outgoing.pop_lost(bit):
-            self._on_end(bit, call.procedure)
-            call.on_reply(None)
-        for key in [key for key in self._incoming if key[0] == bit]:
-            self._incoming.pop(key, _ignore)()  # Cancelling one call may have ended others.
+            _end(call)(None)
+        for link in [link for link in self._links.values() if link.node == bit]:
+            for number in list(link.incoming):
+                link.incoming.pop(number, _ignore)()  # Cancelling one call may have ended others.
 
     # --- outgoing calls -------------------------------------------------------------------------------------------
 
     def call(
         self, peer: PeerNode, realm: bytes, procedure: str, target: bytes, message: Message, on_reply: OnReply
-    ) -> Callable[..., None]:
-        """Send a call to ``peer``. ``on_reply`` receives each reply, or None if the node is lost.
-
-        Returns:
-            A function that sends the call's next part, or cancels the call if given none.
-        """
-        number = self._outgoing.next_number()
+    ) -> OutgoingCall:
+        """Send a call to ``peer``. ``on_reply`` receives each reply, or None if the node is lost."""
+        link, number = self.link_to(peer), self._outgoing.next_number()
         record = message_record(realm, message, target, number, PULL)
-        self._outgoing[number] = _OutgoingCall(peer.known.bit, procedure, on_reply)
+        call = self._outgoing[number] = OutgoingCall(link.node, link, number, (link.node, procedure), on_reply)
+        self._in_flight[call.load] += 1
         self._batcher.send(peer, record)
-        return partial(self._send_further, peer, number)
-
-    def _send_further(self, peer: PeerNode, number: int, part: Message | None = None) -> None:
-        if number not in self._outgoing:
-            return
-        if part is None:
-            call = self._outgoing.pop(number)
-            self._on_end(call.node, call.procedure)
-            part = Message(kinds.CANCEL)
-        self._batcher.send(peer, message_record(b"-", part, b"", number, FURTHER))
+        return call
 
     def reply_received(self, peer: PeerNode, number: int, reply: Message) -> None:
         """Pass a reply to its caller, unless the call has ended or went to a different node."""
@@ -100,41 +118,47 @@ class RemoteCalls:
         if call is None or call.node != peer.known.bit:
             return
         if reply.kind != kinds.REPLY or not reply.flags & kinds.MORE:
-            del self._outgoing[number]
-            self._on_end(call.node, call.procedure)
-        call.on_reply(reply)
+            _end(self._outgoing.pop(number))(reply)
+        else:
+            assert call.on_reply is not None
+            call.on_reply(reply)
 
     # --- incoming calls -------------------------------------------------------------------------------------------
 
     def call_received(self, peer: PeerNode, number: int, realm: str, target: Target, message: Message) -> None:
         """Execute a peer node's call, and send it the replies."""
-        key = (peer.known.bit, number)
-        self._incoming[key] = _ignore
-
-        def reply(answer: Message) -> None:
-            if answer.kind != kinds.REPLY or not answer.flags & kinds.MORE:
-                self._incoming.pop(key, None)
-            self._batcher.send(peer, message_record(b"-", answer, b"", number, REPLY))
-
+        link = self.link_to(peer)
+        link.incoming[number] = _ignore
         try:
-            further = self._local.pull(realm, target, message, reply)
+            further = self._local.pull(realm, target, message, ReplyPath(link, number))
         except RelayError as error:
-            reply(error_message(error, 0))
+            link.send_reply(number, error_message(error, 0))
             return
-        if key in self._incoming:  # Otherwise it has been answered already.
-            self._incoming[key] = further
+        if number in link.incoming:  # Otherwise it has been answered already.
+            link.incoming[number] = further
 
     def further_received(self, peer: PeerNode, number: int, message: Message) -> None:
         """Handle the next part of a call, or its cancellation. Both are ignored once the call has been answered."""
-        key = peer.known.bit, number
-        further = self._incoming.get(key)
+        incoming = self.link_to(peer).incoming
+        further = incoming.get(number)
         if further is None:
             return
         if message.kind == kinds.PULL:
             further(message)
         else:
-            del self._incoming[key]
+            del incoming[number]
             further()
+
+
+def _end(call: OutgoingCall) -> OnReply:
+    """Stop counting a call that has been removed from the table, and return its callback."""
+    in_flight = call.link.in_flight
+    in_flight[call.load] -= 1
+    if not in_flight[call.load]:
+        del in_flight[call.load]
+    on_reply, call.on_reply = call.on_reply, None
+    assert on_reply is not None
+    return on_reply
 
 
 def _ignore(part: Message | None = None) -> None:

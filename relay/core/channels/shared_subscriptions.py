@@ -169,6 +169,13 @@ class SharedSubscriptions:
         self._taps.append(take)
         self._hub.grouped = True
 
+    def applies_to(self, realm: str, name: str) -> bool:
+        """Return whether ``publish`` would do anything with an event on the channel ``name``."""
+        remote_nodes, patterns = self._hub.remote_nodes, self._patterns.get(realm)
+        if self._taps or (patterns is not None and patterns.match(name)):
+            return True
+        return remote_nodes is not None and remote_nodes.grouped and bool(remote_nodes.groups(realm, name))
+
     def publish(self, realm: str, event: Message, skip: Session | None) -> int:
         """Send a locally published event to one member of each matching group, on any node.
 

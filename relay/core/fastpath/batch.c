@@ -58,11 +58,11 @@ bool brings_report(const struct run *run, const struct frame *frame)
     return is_report_due(run, all);
 }
 
-/* Return the encoded sender fields for frames sent by `route`. Replies have none. */
-static PyObject *stamp_of(const struct run *run, PyObject *route)
+/* Return the Sender of frames sent by `route` (borrowed), or None. Replies have none. */
+static PyObject *sender_of(const struct run *run, PyObject *route)
 {
-    PyObject *sender = AT(run->session, Session, sender);
-    return route != NULL && IS(sender, Sender) ? AT(sender, Sender, binary) : NULL;
+    PyObject *sender = run->connection == NULL ? run->sender : AT(run->session, Session, sender);
+    return route != NULL && IS(sender, Sender) ? sender : Py_None;
 }
 
 static int64_t kept_bytes_of(const struct frame *frame)
@@ -87,12 +87,12 @@ enum outcome make_room(struct run *run, const struct frame *frame, PyObject *to,
         return TAKEN;
     if (to == run->session && frame->kind && brings_report(run, frame))
         return LEFT; /* the peer might be paused after the acknowledgement is written */
-    PyObject *stamp = stamp_of(run, route);
+    PyObject *sender = sender_of(run, route), *stamp = sender == Py_None ? NULL : AT(sender, Sender, binary);
     if (route != NULL && (!IS_BYTES(stamp) || PyBytes_GET_SIZE(stamp) > FIELD_SECTION_BYTES_MAX / 2))
         return LEFT;
     Py_XSETREF(batch->to, Py_NewRef(to));
     Py_XSETREF(batch->route, Py_XNewRef(route));
-    batch->skip = NULL;
+    batch->skip = batch->remote = NULL;
     batch->kind = kind;
     batch->first = *frame;
     return TAKEN;
@@ -112,6 +112,8 @@ void add_entry(struct run *run, const struct frame *frame, uint32_t seq, PyObjec
 
 void empty(struct batch *batch)
 {
+    if (batch->count)
+        Py_CLEAR(batch->remote);
     while (batch->count)
         Py_XDECREF(batch->entries[--batch->count].number);
     batch->body_bytes = 0;
@@ -339,12 +341,7 @@ int settle(struct run *run)
 {
     if (!run->batch.count)
         return 0;
-    return settle_from(run, stamp_of(run, run->batch.route) == NULL ? Py_None : AT(run->session, Session, sender));
-}
-
-/* Settle a non-empty batch whose frames come from `sender`, which is a Sender or None. */
-int settle_from(struct run *run, PyObject *sender)
-{
+    PyObject *sender = sender_of(run, run->batch.route);
     struct batch *batch = &run->batch;
     struct made made;
     struct receipts receipts;
@@ -370,6 +367,8 @@ int settle_from(struct run *run, PyObject *sender)
         if ((receipts.seqs[receipts.count] = batch->entries[each].acknowledge))
             receipts.reached[receipts.count++] = reached + batch->entries[each].reached;
     }
+    if (reached >= 0 && batch->remote != NULL)
+        reached = forward(run, sender, &receipts);
     while (made.count)
         Py_DECREF(made.messages[--made.count]);
     for (size_t each = 0; each <= WS_JSON; each++)
@@ -381,5 +380,7 @@ int settle_from(struct run *run, PyObject *sender)
     empty(batch);
     if (reached < 0 || !receipts.count)
         return reached < 0 ? -1 : 0;
+    if (run->connection == NULL)
+        return send_counts(run, &receipts);
     return batch->first.mqtt ? acknowledge_mqtt(run, &receipts) : acknowledge(run, &receipts);
 }

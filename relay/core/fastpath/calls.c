@@ -1,6 +1,7 @@
 /* The fast path for calls (pulls) and their replies.
  *
- * The Python equivalents are Procedures.pull, ask and reply, and RoutedCall (relay/core/rpc/pending_calls.py). */
+ * The Python equivalents are Procedures.pull, ask and reply, and RoutedCall (relay/core/rpc/pending_calls.py).
+ * remote_calls.c adds calls between nodes. */
 
 #include "lane.h"
 
@@ -72,36 +73,47 @@ static enum outcome ask_handler(struct run *run, const struct frame *frame, PyOb
 /* --- calls to another session ------------------------------------------------------------------------------------- */
 
 /* Add `pending` to the timer wheel. Python finds the bucket, which later calls with the same deadline reuse. */
-static int watch(struct run *run, PyObject *pending, int64_t deadline_ms)
+int watch(struct run *run, PyObject *pending, int64_t deadline_ms)
 {
     if (run->bucket != NULL && run->deadline_ms == deadline_ms) {
-        Py_XSETREF(AT(pending, RoutedCall, bucket), Py_NewRef(run->bucket));
+        Py_XSETREF(AT(pending, PendingCall, bucket), Py_NewRef(run->bucket));
         return PyDict_SetItem(run->bucket, pending, Py_None);
     }
     PyObject *ms = PyLong_FromLongLong(deadline_ms);
     const int failed = ms == NULL ? -1 : done(CALL(watch, run->lane, pending, ms));
     Py_XDECREF(ms);
-    PyObject *bucket = AT(pending, RoutedCall, bucket);
+    PyObject *bucket = AT(pending, PendingCall, bucket);
     Py_XSETREF(run->bucket, IS_DICT(bucket) ? Py_NewRef(bucket) : NULL);
     run->deadline_ms = deadline_ms;
     return failed;
 }
 
-/* Create and register a RoutedCall, as RoutedCall.__init__ does. Return NULL on error. */
-static PyObject *new_pull(struct run *run, PyObject *number, PyObject *registration, PyObject *given, int64_t index)
+/* Create an object of `type` with the slots of a PendingCall, and leave its other slots unset. Return NULL on error. */
+PyObject *new_pending_call(struct run *run, PyTypeObject *type, PyObject *caller, PyObject *seq)
 {
-    PyObject *provider = AT(registration, Registration, session);
     const int collects = PyGC_Disable(); /* finalizers must not run in the middle of a batch */
-    PyObject *pending = shapes.RoutedCall->tp_alloc(shapes.RoutedCall, 0);
+    PyObject *pending = type->tp_alloc(type, 0);
     if (collects)
         PyGC_Enable();
     if (pending == NULL)
         return NULL;
-    AT(pending, RoutedCall, bucket) = Py_NewRef(Py_None);
-    AT(pending, RoutedCall, hub) = Py_NewRef(run->hub);
-    AT(pending, RoutedCall, caller) = Py_NewRef(run->session);
-    AT(pending, RoutedCall, seq) = Py_NewRef(number);
-    AT(pending, RoutedCall, done) = Py_NewRef(Py_False);
+    AT(pending, PendingCall, bucket) = Py_NewRef(Py_None);
+    AT(pending, PendingCall, hub) = Py_NewRef(run->hub);
+    AT(pending, PendingCall, caller) = Py_NewRef(caller);
+    AT(pending, PendingCall, seq) = Py_NewRef(seq);
+    AT(pending, PendingCall, done) = Py_NewRef(Py_False);
+    return pending;
+}
+
+/* Create and register a RoutedCall, as RoutedCall.__init__ does, or an InboundRemoteCall if the call is from another
+ * node. `number` is the caller's number for it. Return NULL on error. */
+static PyObject *new_pull(struct run *run, PyObject *number, PyObject *registration, PyObject *given, int64_t index)
+{
+    PyObject *provider = AT(registration, Registration, session), *caller = run->session;
+    PyObject *pending = caller == NULL ? new_pending_call(run, shapes.InboundRemoteCall, Py_None, shapes.zero)
+                                       : new_pending_call(run, shapes.RoutedCall, caller, number);
+    if (pending == NULL)
+        return NULL;
     AT(pending, RoutedCall, provider) = Py_NewRef(provider);
     AT(pending, RoutedCall, provider_seq) = Py_NewRef(given);
     AT(pending, RoutedCall, registration) = Py_NewRef(registration);
@@ -109,14 +121,16 @@ static PyObject *new_pull(struct run *run, PyObject *number, PyObject *registrat
     AT(pending, RoutedCall, asked) = Py_NewRef(Py_None);
     Py_XSETREF(AT(provider, Session, next_seq), Py_NewRef(given));
     if ((AT(pending, RoutedCall, index) = PyLong_FromLongLong(index)) == NULL ||
-        PyDict_SetItem(AT(run->session, Session, calls), number, pending) < 0 ||
+        (caller == NULL ? attach_to_link(run, pending, number)
+                        : PyDict_SetItem(AT(caller, Session, calls), number, pending)) < 0 ||
         PyDict_SetItem(AT(provider, Session, pending), given, pending) < 0 ||
         increase(&AT(registration, Registration, pending), 1) < 0)
         Py_CLEAR(pending);
     return pending;
 }
 
-static enum outcome ask_provider(struct run *run, const struct frame *frame, PyObject *number, PyObject *registration)
+/* Check that a provider can take the call now. If so, set `*given` to a new reference to the seq that it would get. */
+static enum outcome is_ready(struct run *run, const struct frame *frame, PyObject *registration, PyObject **given)
 {
     if (!IS(registration, Registration))
         return LEFT;
@@ -126,45 +140,88 @@ static enum outcome ask_provider(struct run *run, const struct frame *frame, PyO
     if (!IS(provider, Session) || busy < 0 || !is_exactly(most, &PyLong_Type) ||
         busy >= PyLong_AsLongLongAndOverflow(most, &overflow))
         return LEFT;
-    const int64_t last = count_of(AT(provider, Session, next_seq)), sent = count_of(AT(provider, Session, sent));
-    if (last < 0 || sent < 0 || !IS_DICT(AT(run->session, Session, calls)))
+    const int64_t last = count_of(AT(provider, Session, next_seq));
+    if (last < 0 || count_of(AT(provider, Session, sent)) < 0)
         return LEFT;
-    const uint32_t seq = (uint32_t)(last % UINT32_MAX + 1);
-    PyObject *given = PyLong_FromUnsignedLong(seq);
-    enum outcome outcome = given == NULL ? FAILED : has_room(run, AT(provider, Session, pending), given);
+    *given = PyLong_FromLongLong(last % UINT32_MAX + 1);
+    enum outcome outcome = *given == NULL ? FAILED : has_room(run, AT(provider, Session, pending), *given);
     if (outcome == TAKEN)
         outcome = make_room(run, frame, provider, run->route, PULL);
-    if (outcome == TAKEN) {
-        PyObject *pending = new_pull(run, number, registration, given, sent + (int64_t)run->batch.count + 1);
-        if (pending == NULL || watch(run, pending, frame->deadline_ms) < 0)
-            outcome = FAILED;
-        else
-            add_entry(run, frame, seq, given);
-        Py_XDECREF(pending);
-    }
-    Py_XDECREF(given);
+    if (outcome != TAKEN)
+        Py_CLEAR(*given);
     return outcome;
 }
 
+static PyObject *providers_of(PyObject *procedure)
+{
+    PyObject *providers = IS(procedure, Procedure) ? AT(procedure, Procedure, providers) : NULL;
+    return is_exactly(providers, &PyList_Type) && PyList_GET_SIZE(providers) ? providers : NULL;
+}
+
+/* Check that every provider of `procedure`, which may be NULL, can take the call. The batch must be empty. */
+enum outcome are_all_ready(struct run *run, const struct frame *frame, PyObject *procedure)
+{
+    PyObject *providers = providers_of(procedure);
+    enum outcome outcome = providers == NULL ? LEFT : TAKEN;
+    for (Py_ssize_t each = 0; outcome == TAKEN && each < PyList_GET_SIZE(providers); each++) {
+        PyObject *given = NULL;
+        outcome = is_ready(run, frame, PyList_GET_ITEM(providers, each), &given);
+        Py_XDECREF(given);
+    }
+    return outcome;
+}
+
+static enum outcome ask_provider(struct run *run, const struct frame *frame, PyObject *number, PyObject *registration,
+                                 int64_t deadline_ms)
+{
+    PyObject *given = NULL;
+    const enum outcome outcome = is_ready(run, frame, registration, &given);
+    if (outcome != TAKEN)
+        return outcome;
+    const int64_t sent = count_of(AT(AT(registration, Registration, session), Session, sent));
+    PyObject *pending = new_pull(run, number, registration, given, sent + (int64_t)run->batch.count + 1);
+    const bool failed = pending == NULL || watch(run, pending, deadline_ms) < 0;
+    if (!failed)
+        add_entry(run, frame, (uint32_t)count_of(given), given);
+    Py_XDECREF(pending);
+    Py_DECREF(given);
+    return failed ? FAILED : TAKEN;
+}
+
 /* Call one of several providers. The policy's choice cannot be undone, so any fallback must keep it. */
-static enum outcome ask_one_of(struct run *run, const struct frame *frame, PyObject *number, PyObject *procedure)
+static enum outcome ask_one_of(struct run *run, const struct frame *frame, PyObject *number, PyObject *procedure,
+                               int64_t deadline_ms)
 {
     if (run->batch.count)
         return AGAIN;
-    if (frame->metadata_cost)
-        return leave(run, FOR_OPTIONS); /* the chosen provider's protocol might not support metadata */
+    /* The fallback takes neither metadata nor calls from other nodes, so it must not be needed for them. */
+    enum outcome outcome = frame->metadata_cost || run->session == NULL ? are_all_ready(run, frame, procedure) : TAKEN;
+    if (outcome != TAKEN)
+        return outcome;
     Py_INCREF(procedure);
     PyObject *chosen = CALL(choose, run->lane, procedure);
     Py_DECREF(procedure);
     if (chosen == NULL)
         return FAILED;
-    enum outcome outcome = ask_provider(run, frame, number, chosen);
-    if (outcome == LEFT && chosen != Py_None)
+    outcome = ask_provider(run, frame, number, chosen, deadline_ms);
+    if (outcome == LEFT && chosen != Py_None && run->session != NULL)
         outcome = count_arrived(run, frame, 1, frame->body.size) < 0
                       ? FAILED
                       : go_on_in_python(run, shapes.ask, run->session, chosen, run->route, frame);
     Py_DECREF(chosen);
     return outcome;
+}
+
+/* Pass a call to a local provider of `procedure`, which may be NULL. */
+enum outcome ask_procedure(struct run *run, const struct frame *frame, PyObject *number, PyObject *procedure,
+                           int64_t deadline_ms)
+{
+    PyObject *providers = providers_of(procedure);
+    if (providers == NULL)
+        return LEFT;
+    if (PyList_GET_SIZE(providers) != 1)
+        return ask_one_of(run, frame, number, procedure, deadline_ms);
+    return ask_provider(run, frame, number, PyList_GET_ITEM(providers, 0), deadline_ms);
 }
 
 /* Find the handler or provider, as Procedures.find does for a literal name, and pass it the call. */
@@ -182,15 +239,8 @@ static enum outcome ask(struct run *run, const struct frame *frame, PyObject *nu
     if (PyErr_Occurred())
         return FAILED;
     if (AT(run->hub, Hub, remote_nodes) != Py_None)
-        return leave(run, FOR_CLUSTER);
-    if (!IS(procedure, Procedure))
-        return LEFT;
-    PyObject *providers = AT(procedure, Procedure, providers);
-    if (!is_exactly(providers, &PyList_Type))
-        return LEFT;
-    if (PyList_GET_SIZE(providers) != 1)
-        return ask_one_of(run, frame, number, procedure);
-    return ask_provider(run, frame, number, PyList_GET_ITEM(providers, 0));
+        return ask_in_cluster(run, frame, number, procedure);
+    return ask_procedure(run, frame, number, procedure, frame->deadline_ms);
 }
 
 enum outcome pull(struct run *run, const struct frame *frame)
@@ -214,7 +264,7 @@ enum outcome pull(struct run *run, const struct frame *frame)
 /* --- replies ------------------------------------------------------------------------------------------------------ */
 
 /* Remove `key` from `table`, if that is a dict that contains it. */
-static int take_out(PyObject *table, PyObject *key)
+int take_out(PyObject *table, PyObject *key)
 {
     if (!IS_DICT(table) || PyDict_DelItem(table, key) == 0)
         return 0;
@@ -224,15 +274,23 @@ static int take_out(PyObject *table, PyObject *key)
     return 0;
 }
 
-/* Complete a call with a final reply. `number` is the provider's sequence number for the call. */
-static enum outcome finish(struct run *run, const struct frame *frame, PyObject *pending, PyObject *number)
+/* Mark a call as done, and cancel its deadline. Return -1 on error. */
+int end_call(PyObject *pending)
 {
-    PyObject *caller = AT(pending, RoutedCall, caller), *own = AT(pending, RoutedCall, seq);
-    PyObject *registration = AT(pending, RoutedCall, registration);
+    Py_SETREF(AT(pending, PendingCall, done), Py_NewRef(Py_True));
+    if (take_out(AT(pending, PendingCall, bucket), pending) < 0)
+        return -1;
+    Py_XSETREF(AT(pending, PendingCall, bucket), Py_NewRef(Py_None));
+    return 0;
+}
+
+/* Add a final reply to the batch for a local caller, and end the call on the caller's side. */
+enum outcome answer_caller(struct run *run, const struct frame *frame, PyObject *pending)
+{
+    PyObject *caller = AT(pending, PendingCall, caller), *own = AT(pending, PendingCall, seq);
     const int64_t seq = count_of(own);
-    if (AT(pending, RoutedCall, done) != Py_False || AT(pending, RoutedCall, asked) != Py_None ||
-        AT(pending, RoutedCall, provider) != run->session || !IS(caller, Session) || seq < 0 || seq > UINT32_MAX ||
-        !IS_DICT(AT(caller, Session, calls)) || (registration != Py_None && !IS(registration, Registration)))
+    if (AT(pending, PendingCall, done) != Py_False || !IS(caller, Session) || seq < 0 || seq > UINT32_MAX ||
+        !IS_DICT(AT(caller, Session, calls)))
         return LEFT;
     if (PyDict_GetItemWithError(AT(caller, Session, calls), own) != pending)
         return PyErr_Occurred() ? FAILED : LEFT;
@@ -240,12 +298,23 @@ static enum outcome finish(struct run *run, const struct frame *frame, PyObject 
     if (outcome != TAKEN)
         return outcome;
     add_entry(run, frame, (uint32_t)seq, own);
-    Py_SETREF(AT(pending, RoutedCall, done), Py_NewRef(Py_True));
-    if (take_out(AT(pending, RoutedCall, bucket), pending) < 0 || take_out(AT(caller, Session, calls), own) < 0 ||
-        take_out(AT(run->session, Session, pending), number) < 0 ||
+    return end_call(pending) < 0 || take_out(AT(caller, Session, calls), own) < 0 ? FAILED : TAKEN;
+}
+
+/* Complete a call with its provider's final reply. `number` is the provider's sequence number for the call. */
+static enum outcome finish(struct run *run, const struct frame *frame, PyObject *pending, PyObject *number)
+{
+    PyObject *registration = AT(pending, RoutedCall, registration);
+    if (AT(pending, RoutedCall, asked) != Py_None || AT(pending, RoutedCall, provider) != run->session ||
+        (registration != Py_None && !IS(registration, Registration)))
+        return LEFT;
+    const enum outcome outcome =
+        IS(pending, RoutedCall) ? answer_caller(run, frame, pending) : reply_to_node(run, frame, pending);
+    if (outcome != TAKEN)
+        return outcome;
+    if (take_out(AT(run->session, Session, pending), number) < 0 ||
         (registration != Py_None && increase(&AT(registration, Registration, pending), -1) < 0))
         return FAILED;
-    Py_XSETREF(AT(pending, RoutedCall, bucket), Py_NewRef(Py_None));
     return TAKEN;
 }
 
@@ -256,8 +325,8 @@ enum outcome reply(struct run *run, const struct frame *frame)
         return LEFT;
     PyObject *number = PyLong_FromUnsignedLong(frame->seq);
     PyObject *pending = number == NULL ? NULL : Py_XNewRef(PyDict_GetItemWithError(asked, number));
-    const enum outcome outcome =
-        IS(pending, RoutedCall) ? finish(run, frame, pending, number) : PyErr_Occurred() ? FAILED : LEFT;
+    const bool known = IS(pending, RoutedCall) || IS(pending, InboundRemoteCall);
+    const enum outcome outcome = known ? finish(run, frame, pending, number) : PyErr_Occurred() ? FAILED : LEFT;
     Py_XDECREF(pending);
     Py_XDECREF(number);
     return outcome;

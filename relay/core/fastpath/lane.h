@@ -27,6 +27,8 @@ enum { OPEN = 2 };                                      /* relay/core/sessions/c
 enum { KEPT_OVERHEAD = 128, KEPT_ENTRY = 160 };         /* relay/core/sessions/session.py */
 enum { RATE_HEAD_BYTES = 16 };                          /* relay/core/sessions/rate_limit.py */
 enum { NO_DEADLINE = -1 };                              /* relay/core/fastpath/route_cache.py */
+enum { ONLY_HERE, CHOSEN_HERE };                        /* relay/core/fastpath/remote_routes.py */
+enum { RECORD_LENGTH_BYTES = 4, MESSAGE_HEAD_BYTES = 14 }; /* relay/cluster/routing/codec.py */
 
 /* The path that a call, reply, push or publication took, or the reason why it took the slow one. These are the indexes
  * of FastPath.paths, and match PATHS in route_cache.py. */
@@ -37,7 +39,9 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
 #define CLASSES(X)                                                                                                    \
     X(FastPath) X(CachedRoute) X(Connection) X(ConnectionRateLimiter) X(TokenBucket) X(Session) X(Identity) X(Hub)     \
     X(Metrics) X(Realm) X(Procedure) X(Registration) X(RoutedCall) X(BufferedPeer) X(Outbox) X(WriteThroughOutbox)     \
-    X(Message) X(Sender) X(EmptyResumeBuffer) X(Hooks) X(RelayError)
+    X(Message) X(Sender) X(EmptyResumeBuffer) X(Hooks) X(RelayError)                                                   \
+    X(PendingCall) X(OutboundRemoteCall) X(InboundRemoteCall) X(OutgoingCall) X(ReplyPath) X(NodeLink) X(LinkRoute)    \
+    X(CallRoute) X(RequestTable)
 
 #define SLOTS(X)                                                                                                      \
     X(FastPath, hub) X(FastPath, config) X(FastPath, routes) X(FastPath, held) X(FastPath, storing)                    \
@@ -59,12 +63,19 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
     X(Metrics, frames_in) X(Metrics, bytes_in) X(Metrics, frames_out) X(Metrics, bytes_out) X(Metrics, delivered)      \
     X(Realm, name) X(Realm, users) X(Realm, procedures) X(Procedure, providers)                                        \
     X(Registration, session) X(Registration, pending) X(Registration, pending_max)                                     \
-    X(RoutedCall, bucket) X(RoutedCall, hub) X(RoutedCall, caller) X(RoutedCall, seq) X(RoutedCall, done)              \
     X(RoutedCall, provider) X(RoutedCall, provider_seq) X(RoutedCall, registration) X(RoutedCall, index)               \
     X(RoutedCall, open) X(RoutedCall, asked)                                                                           \
     X(BufferedPeer, encoding) X(BufferedPeer, encode) X(BufferedPeer, outbox) X(BufferedPeer, send)                    \
     X(BufferedPeer, ended) X(Outbox, paused) X(Outbox, _write)                                                         \
-    X(Message, kind) X(Message, body) X(Message, seq) X(Message, fields) X(Sender, binary) X(Sender, json)
+    X(Message, kind) X(Message, body) X(Message, seq) X(Message, fields) X(Sender, binary) X(Sender, json)             \
+    X(PendingCall, bucket) X(PendingCall, hub) X(PendingCall, caller) X(PendingCall, seq) X(PendingCall, done)         \
+    X(OutboundRemoteCall, message) X(OutboundRemoteCall, plan) X(OutboundRemoteCall, tried)                            \
+    X(OutboundRemoteCall, _open) X(OutboundRemoteCall, _started) X(OutboundRemoteCall, _stop)                          \
+    X(InboundRemoteCall, _reply) X(OutgoingCall, link) X(OutgoingCall, load) X(OutgoingCall, on_reply)                 \
+    X(ReplyPath, link) X(ReplyPath, number) X(NodeLink, node) X(NodeLink, outgoing) X(NodeLink, incoming)              \
+    X(NodeLink, in_flight) X(NodeLink, replies) X(LinkRoute, op) X(LinkRoute, realm) X(LinkRoute, target)              \
+    X(LinkRoute, bytes_max) X(LinkRoute, send) X(CallRoute, link) X(CallRoute, load) X(CallRoute, plan)                \
+    X(CallRoute, fields) X(CallRoute, is_only) X(RequestTable, _last_number)
 
 /* The same for the MQTT adapter. Its classes are NULL until it is loaded (relay/protocols/mqtt_stream.py). */
 #define MQTT_CLASSES(X)                                                                                                \
@@ -87,8 +98,9 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
 #define NAMES(X)                                                                                                      \
     X(can_remember) X(remember)                                                                                        \
     X(receive) X(encode) X(decode) X(decode_json) X(refresh) X(learn) X(permits) X(members) X(choose) X(ask) X(watch)  \
-    X(rest) X(answer) X(conclude) X(store) X(count_bytes) X(charge) X(push)                                            \
-    X(is_elsewhere) X(send) X(grant) X(expect_reply)
+    X(rest) X(answer) X(conclude) X(store) X(count_bytes) X(charge)                                                    \
+    X(send) X(grant) X(expect_reply)                                                                                   \
+    X(subscribers) X(locate) X(link_route) X(await_counts) X(send_counts)
 
 struct shapes {
 #define X(type) PyTypeObject *type;
@@ -103,6 +115,7 @@ struct shapes {
     PyTypeObject *deque;
     PyObject *mqtt_names, *mqtt_topic; /* the arguments of `prepare_mqtt` */
     PyObject *append, *popleft, *zero, *nothing; /* two methods of deque, 0 and "" */
+    PyObject *nobody;                            /* an empty dict of sessions, which is never changed */
 };
 extern struct shapes shapes;
 
@@ -246,6 +259,8 @@ struct batch {
     PyObject *to;    /* owned: a session, a dict of sessions, or None for a store; NULL if the batch is empty */
     PyObject *route; /* owned; NULL for replies */
     PyObject *skip;  /* a session in `to` that must not receive the frames */
+    PyObject *remote; /* owned unless the batch is empty: the LinkRoute to other nodes, or NULL */
+    size_t record_bytes; /* the size of the records for `remote` */
     unsigned kind;
     struct frame first; /* as received; its kind is 0 if it must not be counted as incoming */
     size_t body_bytes;
@@ -277,6 +292,7 @@ struct receipts {
 /* The state of one read. All references are owned except `lane` and `connection`, which are borrowed arguments. */
 struct run {
     PyObject *lane, *connection, *hub;
+    PyObject *link, *sender; /* set only if `connection` is NULL: a NodeLink (borrowed), and the record's Sender */
     bool looked;       /* whether `look` has refreshed the fields below since Python code last ran */
     PyObject *session; /* NULL if every frame must take the slow path */
     bool storing;      /* the session has pending store writes, so only more durable publications may follow */
@@ -295,9 +311,8 @@ struct run {
  *     FAILED  a Python exception is set
  *     LEFT    not handled; it must take the slow path
  *     TAKEN   handled, or this check passed
- *     AGAIN   not handled yet; settle the open batch and retry
- *     PASSED  forwarded to other nodes, with nothing left to do */
-enum outcome { FAILED = -1, LEFT, TAKEN, AGAIN, PASSED };
+ *     AGAIN   not handled yet; settle the open batch and retry */
+enum outcome { FAILED = -1, LEFT, TAKEN, AGAIN };
 
 /* Send the current frame to the slow path, for the given reason. */
 static inline enum outcome leave(struct run *run, enum path reason)
@@ -310,7 +325,9 @@ static inline enum outcome leave(struct run *run, enum path reason)
 PyObject *lane_run(PyObject *module, PyObject *const *args, Py_ssize_t count);
 void start_run(struct run *run, PyObject *lane, PyObject *connection);
 void finish_run(struct run *run);
+int look_at_hub(struct run *run);
 int look(struct run *run);
+bool read_binary(struct span whole, struct frame *frame);
 enum outcome attempt(struct run *run, struct frame frame);
 enum outcome find_route(struct run *run, const struct frame *frame);
 enum outcome permitted(struct run *run, PyObject *user);
@@ -318,8 +335,25 @@ enum outcome permitted(struct run *run, PyObject *user);
 /* calls.c */
 enum outcome pull(struct run *run, const struct frame *frame);
 enum outcome reply(struct run *run, const struct frame *frame);
+enum outcome ask_procedure(struct run *run, const struct frame *frame, PyObject *number, PyObject *procedure,
+                           int64_t deadline_ms);
+enum outcome are_all_ready(struct run *run, const struct frame *frame, PyObject *procedure);
+enum outcome answer_caller(struct run *run, const struct frame *frame, PyObject *pending);
+PyObject *new_pending_call(struct run *run, PyTypeObject *type, PyObject *caller, PyObject *seq);
+int watch(struct run *run, PyObject *pending, int64_t deadline_ms);
+int end_call(PyObject *pending);
+int take_out(PyObject *table, PyObject *key);
+
+/* remote_calls.c */
+enum outcome ask_in_cluster(struct run *run, const struct frame *frame, PyObject *seq, PyObject *procedure);
+enum outcome call_arrived(struct run *run, const struct frame *frame, PyObject *realm, PyObject *name,
+                          uint32_t record_number, int64_t deadline_ms);
+int attach_to_link(struct run *run, PyObject *pending, PyObject *number);
+enum outcome reply_to_node(struct run *run, const struct frame *frame, PyObject *pending);
+enum outcome reply_arrived(struct run *run, const struct frame *frame, uint32_t record_number);
 
 /* publish.c */
+bool reaches_one(PyObject *to, PyObject *skip);
 enum outcome publish_or_push(struct run *run, const struct frame *frame);
 int store(struct run *run, PyObject *sender);
 int acknowledge(struct run *run, const struct receipts *receipts);
@@ -328,7 +362,12 @@ int acknowledge(struct run *run, const struct receipts *receipts);
 int remember(struct run *run, struct positions *positions);
 
 /* links.c */
-enum outcome ask_elsewhere(struct run *run, const struct frame *frame, PyObject *user, PyObject *to);
+enum outcome find_other_nodes(struct run *run, const struct frame *frame);
+enum outcome reserve_on_links(struct run *run, const struct frame *frame, PyObject *remote);
+int forward(struct run *run, PyObject *sender, struct receipts *receipts);
+
+/* arrivals.c */
+int send_counts(struct run *run, const struct receipts *receipts);
 PyObject *lane_arrive(PyObject *module, PyObject *const *args, Py_ssize_t count);
 
 /* batch.c */
@@ -341,7 +380,6 @@ bool brings_report(const struct run *run, const struct frame *frame);
 int count_arrived(struct run *run, const struct frame *first, size_t frames, size_t body_bytes);
 int count_in_row(PyObject *row, unsigned index, int64_t more);
 int settle(struct run *run);
-int settle_from(struct run *run, PyObject *sender);
 void empty(struct batch *batch);
 
 /* rate.c */

@@ -4,7 +4,7 @@
 
 #include <structmember.h>
 
-#define VERSION 9 /* must match VERSION in relay/core/fastpath/extension.py */
+#define VERSION 10 /* must match VERSION in relay/core/fastpath/extension.py */
 
 struct shapes shapes;
 
@@ -114,10 +114,10 @@ PyDoc_STRVAR(run_doc,
              "the closing of the peer.");
 
 PyDoc_STRVAR(arrive_doc,
-             "arrive(lane, batch, at, origins, users, failed)\n--\n\n"
-             "Deliver the plain pushes in another node's batch, from offset at. failed(error) is called if one raises.\n"
-             "origins maps encoded origins to realm and sender, and users maps encoded targets to users. Return the\n"
-             "start and end of the records that Python must handle before the next plain push.");
+             "arrive(lane, link, batch, at, origins, targets, failed)\n--\n\n"
+             "Handle the plain messages in another node's batch, from offset at. Exceptions are passed to failed.\n"
+             "origins maps encoded origins to realm and sender, and targets maps encoded targets to type, name and\n"
+             "deadline. Return the start and end of the records that Python must handle next.");
 
 PyDoc_STRVAR(spread_doc,
              "spread(message, receivers, skip, key, flags, cost, kept_bytes_max, frames, others)\n--\n\n"
@@ -162,7 +162,7 @@ static int find_constants(void)
     shapes.deque = (PyTypeObject *)deque;
     const bool found = deque != NULL && (shapes.append = PyObject_GetAttrString(deque, "append")) != NULL &&
                        (shapes.popleft = PyObject_GetAttrString(deque, "popleft")) != NULL &&
-                       (shapes.zero = PyLong_FromLong(0)) != NULL &&
+                       (shapes.zero = PyLong_FromLong(0)) != NULL && (shapes.nobody = PyDict_New()) != NULL &&
                        (shapes.nothing = PyUnicode_FromString("")) != NULL;
     return found ? 0 : -1;
 }

@@ -22,8 +22,8 @@ static enum outcome find_user(struct run *run, const struct frame *frame, PyObje
         *to = Py_XNewRef(PyDict_GetItemWithError(AT(realm, Realm, users), user));
         if (*to == NULL && PyErr_Occurred())
             outcome = FAILED;
-        else if (AT(run->hub, Hub, remote_nodes) != Py_None)
-            outcome = ask_elsewhere(run, frame, user, *to);
+        else if (*to == NULL && AT(run->hub, Hub, remote_nodes) != Py_None)
+            *to = Py_NewRef(shapes.nobody);
     }
     Py_DECREF(user);
     return outcome;
@@ -47,7 +47,7 @@ static enum outcome find_members(struct run *run, PyObject **to)
 
 /* Return whether at least one session in `to` will certainly get the message, or there are no receivers. A message
  * is rejected only if it can be sent to none of its receivers. */
-static bool reaches_one(PyObject *to, PyObject *skip)
+bool reaches_one(PyObject *to, PyObject *skip)
 {
     PyObject *session;
     Py_ssize_t place = 0;
@@ -71,6 +71,8 @@ static enum outcome begin_batch(struct run *run, const struct frame *frame)
         outcome = LEFT;
     if (outcome == TAKEN)
         outcome = make_room(run, frame, to, run->route, frame->kind == PUSH ? PUSH : EVENT);
+    if (outcome == TAKEN && AT(run->hub, Hub, remote_nodes) != Py_None)
+        outcome = find_other_nodes(run, frame);
     run->batch.skip = skip;
     Py_XDECREF(to);
     return outcome;
@@ -156,6 +158,8 @@ enum outcome publish_or_push(struct run *run, const struct frame *frame)
     const bool durable = AT(run->route, CachedRoute, durable) == Py_True;
     if (frame->mqtt && (durable || AT(run->route, CachedRoute, remembered) == Py_True))
         return leave(run, FOR_RULE);
+    if (durable && AT(run->hub, Hub, remote_nodes) != Py_None)
+        return leave(run, FOR_CLUSTER);
     if (durable)
         return publish_durable(run, frame);
     if (run->storing)
@@ -169,8 +173,10 @@ enum outcome publish_or_push(struct run *run, const struct frame *frame)
         outcome = AGAIN;
     else
         outcome = make_room(run, frame, batch->to, run->route, batch->kind);
+    if (outcome == TAKEN && batch->count && batch->remote != NULL)
+        outcome = reserve_on_links(run, frame, batch->remote);
     if (outcome != TAKEN)
-        return outcome == PASSED ? TAKEN : outcome;
+        return outcome;
     add_entry(run, frame, 0, NULL);
     return frame->seq ? request_receipt(run, frame->seq) : TAKEN;
 }

@@ -39,23 +39,38 @@ static void forget(struct run *run)
     Py_CLEAR(run->bucket);
 }
 
+/* Refresh the parts of `run` that do not depend on a session. Return 1 if any frame may take the fast path now, 0 if
+ * none may, or -1 on error. */
+int look_at_hub(struct run *run)
+{
+    PyObject *lane = run->lane, *hub = run->hub;
+    forget(run);
+    run->looked = true;
+    if (!is_current(lane, hub) && done(CALL(refresh, lane)) < 0)
+        return -1;
+    run->calls_max = count_of(AT(lane, FastPath, calls_max));
+    run->asked_bytes_max = count_of(AT(lane, FastPath, asked_bytes_max));
+    run->kept_bytes_max = count_of(AT(lane, FastPath, kept_bytes_max));
+    run->report_bytes = count_of(AT(lane, FastPath, report_bytes));
+    run->forwarded_bytes_max = count_of(AT(lane, FastPath, forwarded_bytes_max));
+    /* A callback that is not an observer's needs every reply. */
+    PyObject *on_sent = AT(hub, Hub, on_sent), *observers = AT(hub, Hub, observing);
+    return is_exactly(on_sent, &PyTuple_Type) && is_exactly(observers, &PyList_Type) &&
+           PyTuple_GET_SIZE(on_sent) == PyList_GET_SIZE(observers) && IS(AT(hub, Hub, metrics), Metrics);
+}
+
 /* Set `run->session` if its frames may take the fast path now. That is the case if Connection.receive and
  * Router.route would only count and dispatch them. Return -1 on error. */
 int look(struct run *run)
 {
-    PyObject *lane = run->lane, *hub = run->hub, *connection = run->connection;
-    forget(run);
-    run->looked = true;
+    PyObject *lane = run->lane, *connection = run->connection;
     run->closed = FOR_HOOK;
-    if (!is_current(lane, hub) && done(CALL(refresh, lane)) < 0)
-        return -1;
-    PyObject *session = AT(connection, Connection, session), *on_sent = AT(hub, Hub, on_sent);
-    PyObject *observers = AT(hub, Hub, observing);
-    if (!is_exactly(on_sent, &PyTuple_Type) || !is_exactly(observers, &PyList_Type) ||
-        PyTuple_GET_SIZE(on_sent) != PyList_GET_SIZE(observers))
-        return 0; /* a callback that is not an observer's needs every reply */
+    const int usable = look_at_hub(run);
+    if (usable <= 0)
+        return usable;
+    PyObject *session = AT(connection, Connection, session);
     run->closed = FOR_STATE;
-    if (count_of(AT(connection, Connection, state)) != OPEN || !IS(AT(hub, Hub, metrics), Metrics) ||
+    if (count_of(AT(connection, Connection, state)) != OPEN ||
         !IS(session, Session) || AT(session, Session, ended) != Py_False || AT(session, Session, moving) != Py_None ||
         !IS(AT(session, Session, realm), Realm) || !IS(AT(session, Session, identity), Identity) ||
         !IS(AT(session, Session, sender), Sender))
@@ -65,11 +80,6 @@ int look(struct run *run)
     if (open <= 0 || idle < 0)
         return Py_MIN(open, idle);
     run->storing = !idle;
-    run->calls_max = count_of(AT(lane, FastPath, calls_max));
-    run->asked_bytes_max = count_of(AT(lane, FastPath, asked_bytes_max));
-    run->kept_bytes_max = count_of(AT(lane, FastPath, kept_bytes_max));
-    run->report_bytes = count_of(AT(lane, FastPath, report_bytes));
-    run->forwarded_bytes_max = count_of(AT(lane, FastPath, forwarded_bytes_max));
     run->session = Py_NewRef(session);
     return 0;
 }
@@ -133,8 +143,6 @@ enum outcome attempt(struct run *run, struct frame frame)
     const unsigned kind = frame.kind;
     if (frame.flags || !is_routed(kind))
         return leave(run, FOR_OPTIONS);
-    if (kind == PUBLISH && AT(run->hub, Hub, remote_nodes) != Py_None)
-        return leave(run, FOR_CLUSTER); /* it must be forwarded to other nodes */
     if (!run->looked && look(run) < 0)
         return FAILED;
     if (run->session == NULL)
@@ -154,7 +162,7 @@ enum outcome attempt(struct run *run, struct frame frame)
 }
 
 /* Fill in the zeroed `frame` from the binary encoding. Return false if the header is malformed. */
-static bool read_binary(struct span whole, struct frame *frame)
+bool read_binary(struct span whole, struct frame *frame)
 {
     const unsigned char *at = whole.at;
     if (whole.size < HEADER_BYTES)

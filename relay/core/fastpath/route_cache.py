@@ -22,23 +22,25 @@ from relay import errors
 from relay.core.authorization import allows_everything, is_allowed
 from relay.core.channels import publish_batch
 from relay.core.channels.event_filters import receivers
-from relay.core.fastpath import extension
+from relay.core.fastpath import extension, remote_routes
 from relay.core.hub import NAMES_KNOWN_MAX, Hub
 from relay.core.identity import Identity
 from relay.core.metrics import Metrics
 from relay.core.realm import Procedure, Realm, Registration
 from relay.core.rpc.load_balancing import choose
-from relay.core.rpc.pending_calls import HandlerCall, RoutedCall
+from relay.core.rpc.pending_calls import HandlerCall, PendingCall, RoutedCall
+from relay.core.rpc.remote_calls import CANCEL_S, InboundRemoteCall, OutboundRemoteCall
 from relay.core.sessions.connection import Connection
 from relay.core.sessions.outbox import BufferedPeer, Outbox, WriteThroughOutbox
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
 from relay.core.sessions.session import EmptyResumeBuffer, Session
 from relay.hooks import Hooks
 from relay.interfaces import IDirectProvider, IEventHistory, ILocalProvider, IResponder
+from relay.interfaces.links import CallRoute, LinkRoute, NodeLink, OutgoingCall, ReplyPath
+from relay.util.request_table import RequestTable
 from relay.util.token_bucket import TokenBucket
 from relay.wire import kinds, names
 from relay.wire.binary import decode_frame
-from relay.wire.internode import USER, Target
 from relay.wire.message import Message, Sender
 from relay.wire.text import decode_json
 
@@ -145,6 +147,8 @@ class FastPath:
 
     decode = staticmethod(decode_frame)
     decode_json = staticmethod(decode_json)
+    link_route = staticmethod(remote_routes.link_route)
+    await_counts = staticmethod(remote_routes.await_counts)
 
     def __init__(self, hub: Hub, router: Router) -> None:
         self.hub = hub
@@ -187,14 +191,19 @@ class FastPath:
         Returns None if Python must handle the publication because of filters or shared subscriptions.
         """
         hub, realm = self.hub, session.realm
-        if hub.grouped:
+        if hub.grouped and self._router.channels.groups.applies_to(realm.name, route.name):
             return None
+        found = self.subscribers(realm, route)
+        if found is not None and hub.metrics.publications is not None:
+            hub.metrics.publications.begin_batch((realm.name, route.name))
+        return found
+
+    def subscribers(self, realm: Realm, route: CachedRoute) -> Iterable[Session] | None:
+        """Return the local subscribers of a channel, or None if any of them has a filter."""
         if realm.selective:
             sources = (realm.channels.get(route.name), *realm.patterns.match(route.name))
             if any(each is not None and each.selective for each in sources):
                 return None
-        if hub.metrics.publications is not None:
-            hub.metrics.publications.begin_batch((realm.name, route.name))
         return receivers(realm, route.name) or _NOBODY
 
     def can_remember(self, session: Session, route: CachedRoute) -> bool:
@@ -206,18 +215,20 @@ class FastPath:
         size = max(BATCH_BYTES_MAX, self.config.limits.frame_bytes_max) + ENTRIES_MAX * len(session.sender.binary)
         return store.has_room(session.realm.name, route.name, plan.retention, ENTRIES_MAX, size)
 
-    def is_elsewhere(self, session: Session, user: str) -> bool:
-        """Return whether ``user`` has sessions on other nodes, to which a push must be forwarded."""
-        remote_nodes = self.hub.remote_nodes
-        return remote_nodes is not None and remote_nodes.find(session.realm.name, Target(USER, user)) != 0
+    def locate(self, session: Session, route: CachedRoute, deadline_ms: int, is_ready: bool) -> CallRoute | int:
+        """Choose the node for a call. ``remote_routes.locate`` explains the result."""
+        fields = None if deadline_ms == NO_DEADLINE else {kinds.DEADLINE_MS: deadline_ms}
+        deadline_s = self._deadline_s(deadline_ms)
+        return remote_routes.locate(self._router.procedures, session, route.name, deadline_s, fields, is_ready)
 
     def choose(self, procedure: Procedure) -> Registration | None:
         """Choose one of a procedure's providers according to its policy."""
         return choose(procedure, _NO_FIELDS, self._router.procedures.random)
 
-    def watch(self, pending: RoutedCall, deadline_ms: int) -> None:
+    def watch(self, pending: PendingCall, deadline_ms: int) -> None:
         """Start the deadline timer of a call."""
-        self.hub.wheel.add(pending, self._deadline_s(deadline_ms))
+        inbound = type(pending) is InboundRemoteCall
+        self.hub.wheel.add(pending, deadline_ms / 1000 + CANCEL_S if inbound else self._deadline_s(deadline_ms))
 
     def rest(self, message: Message, others: dict[Session, None]) -> int:
         """Deliver ``message`` to the receivers that the C code skipped, and return how many it reached."""
@@ -302,5 +313,7 @@ if extension.prepare is not None:
             FastPath, CachedRoute, Connection, ConnectionRateLimiter, TokenBucket, Session, Identity, Hub, Metrics,
             Realm, Procedure, Registration, RoutedCall, BufferedPeer, Outbox, WriteThroughOutbox, Message, Sender,
             EmptyResumeBuffer, Hooks, errors.RelayError,
+            PendingCall, OutboundRemoteCall, InboundRemoteCall, OutgoingCall, ReplyPath, NodeLink, LinkRoute, CallRoute,
+            RequestTable,
         )
     })  # fmt: skip

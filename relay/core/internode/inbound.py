@@ -263,7 +263,7 @@ class LocalNode:
         local = self._hub.realms.get(realm)
         if local is None:
             raise errors.NoProvider(f"this node has no sessions in realm {realm}")
-        return self._router.procedures.far.serve(local, target, message, reply).proceed
+        return self._router.procedures.far.serve(local, target, message, reply)
 
     # --- presence -------------------------------------------------------------------------------------------------
 

@@ -32,39 +32,55 @@ if TYPE_CHECKING:
 
 CANCEL_S: Final = 5.0
 """Seconds past its deadline after which an inbound call is ended. The caller's node normally cancels it first."""
+FORWARDED_TO_NODES: Final = FORWARDED | {kinds.PROVIDER}
+
+
+class CallPlan(msgspec.Struct, frozen=True, gc=False):
+    """Describes how to route an outbound call, and to route it again if a node has no provider. Calls can share one.
+
+    Attributes:
+        here: Whether to consider this node's providers.
+    """
+
+    router: RemoteCallRouter
+    target: Target
+    deadline_s: float
+    here: bool = True
 
 
 class OutboundRemoteCall(PendingCall):
-    """A call from a local session to a provider on another node.
+    """A call from a local session to a provider on another node. The object is also the callback for its responses.
 
-    Args:
-        retry: Retries the call when the given node has no provider. Returns False if there is no alternative.
+    The C fast path creates and finishes these objects too.
+
+    Attributes:
+        message: The call as the client sent it.
+        tried: A bitmask of the nodes that were asked, or are known to have no provider.
     """
 
-    __slots__ = ("_asked", "_open", "_retry", "_started", "_stop", "_target")
+    __slots__ = ("_open", "_started", "_stop", "message", "plan", "tried")
 
     caller: Session
 
-    def __init__(
-        self, session: Session, seq: int, asked: Message, target: Target, retry: Callable[[int], bool]
-    ) -> None:
-        super().__init__(session.hub, session, seq)
-        self._asked = asked
-        self._target = target
-        self._retry = retry
+    def __init__(self, session: Session, message: Message, plan: CallPlan, tried: int) -> None:
+        super().__init__(session.hub, session, message.seq)
+        self.message = message
+        self.plan = plan
+        self.tried = tried
         self._started = False  # the provider has replied in part, or was sent a further chunk
-        self._open = bool(asked.flags & kinds.MORE)
+        self._open = bool(message.flags & kinds.MORE)
         self._stop: Callable[..., None] | None = None
-        session.asked_bytes += len(asked.body)
+        session.asked_bytes += len(message.body)
 
     def ask(self, node: int) -> None:
-        """Send the call to ``node``."""
-        remote_nodes = self.hub.remote_nodes
+        """Send the call to ``node``. Raises ``RelayError`` if its fields cannot be forwarded."""
+        remote_nodes, caller, message = self.hub.remote_nodes, self.caller, self.message
         assert remote_nodes is not None
-        self._stop = remote_nodes.pull(
-            node, self.caller.realm.name, self._target, self._asked, self.caller,
-            lambda reply: self._on_response(node, reply),
-        )
+        fields = self.hub.forwarded(message.fields, FORWARDED_TO_NODES, caller)
+        flags = message.flags & ASKED_FLAGS
+        asked = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, caller.sender)
+        self.tried |= node
+        self._stop = remote_nodes.pull(node, caller.realm.name, self.plan.target, asked, caller, self)
 
     def further(self, message: Message) -> None:
         """Forward the next chunk to the same provider."""
@@ -75,11 +91,11 @@ class OutboundRemoteCall(PendingCall):
         self._open = bool(flags & kinds.MORE)
         self._started = True
         assert self._stop is not None
-        name, sender = self._asked.name, self.caller.sender
+        name, sender = self.message.name, self.caller.sender
         self._stop(Message(kinds.PULL, name, message.body, message.codec, flags, 0, fields, sender))
 
-    def _on_response(self, node: int, reply: Message | None) -> None:
-        """Handle a response from ``node``. None means that the node was lost."""
+    def __call__(self, reply: Message | None) -> None:
+        """Handle a response from the other node. None means that the node was lost."""
         if self.done:
             return
         if reply is None:
@@ -89,7 +105,11 @@ class OutboundRemoteCall(PendingCall):
             not self._started and reply.kind == kinds.ERROR and reply.get(kinds.OUTCOME) == "not_done"
             and reply.get(kinds.ERROR_CODE) in (errors.NoProvider.code, errors.NoReceiver.code)
         ):  # fmt: skip
-            if self._retry(node):
+            try:
+                if self.plan.router.retry(self):
+                    return
+            except errors.RelayError as error:  # the limits have been lowered since the first attempt
+                self.refuse(error)
                 return
         self._started = True
         try:
@@ -100,8 +120,7 @@ class OutboundRemoteCall(PendingCall):
     def finish(self) -> None:
         """Mark the call as done and remove it from the caller's table."""
         if not self.done:
-            self.caller.asked_bytes -= len(self._asked.body)
-        self._retry = _no_retry  # break the reference cycle, which would keep the session alive too
+            self.caller.asked_bytes -= len(self.message.body)
         super().finish()
 
     def stop_provider(self) -> None:
@@ -125,7 +144,7 @@ class InboundRemoteCall(RoutedCall):
         """Send a response to the caller's node."""
         self._reply(message)
 
-    def proceed(self, part: Message | None = None) -> None:
+    def __call__(self, part: Message | None = None) -> None:
         """Forward the next chunk, or cancel the call if ``part`` is None. A chunk that cannot be sent fails the call.
         """
         if part is None:
@@ -135,6 +154,18 @@ class InboundRemoteCall(RoutedCall):
             self.further(part)
         except errors.RelayError as error:
             self.abort(error)
+
+
+class ObservedOutboundCall(OutboundRemoteCall):
+    """An outbound call that observers have seen. The fast path does not know this class, so they also see the reply."""
+
+    __slots__ = ()
+
+
+class ObservedInboundCall(InboundRemoteCall):
+    """An inbound call that observers have seen. The fast path does not know this class, so they also see the reply."""
+
+    __slots__ = ()
 
 
 class RemoteCallRouter:
@@ -154,34 +185,22 @@ class RemoteCallRouter:
             here: Whether to consider this node's providers.
         """
         remote_nodes, realm = self._hub.remote_nodes, session.realm
-        offer = self._procedures.offer if here else _no_offer
         assert remote_nodes is not None
         if wanted in self._hub.local:
             return False
-        own = offer(realm, wanted, message)
+        own = self._procedures.offer(realm, wanted, message) if here else None
         if message.flags & kinds.MORE and own is not None and not remote_nodes.knows(internode.PARTS):
             return False
         first = remote_nodes.choose(realm.name, wanted, own, message, passed)
         if not first:
             return False
-
-        def retry(node: int) -> bool:
-            nonlocal passed
-            passed |= node
-            node = remote_nodes.choose(realm.name, wanted, offer(realm, wanted, message), message, passed)
-            if node:
-                pull.ask(node)
-            elif offer(realm, wanted, message) is None and not (here and self._hub.local_unknown is not None):
-                return False
-            else:
-                pull.finish()
-                self._call_locally(session, message, wanted, deadline_s, passed)
-            return True
-
-        target = Target(internode.PROCEDURE, wanted, deadline_ms=int(deadline_s * 1000))
-        pull = self._begin(session, message, target, deadline_s, retry)
-        pull.ask(first)
+        self._begin(session, message, self.plan(wanted, deadline_s, here), first, passed)
         return True
+
+    def plan(self, procedure: str, deadline_s: float, here: bool = True) -> CallPlan:
+        """Return the plan for calls to ``procedure``."""
+        target = Target(internode.PROCEDURE, procedure, deadline_ms=int(deadline_s * 1000))
+        return CallPlan(self, target, deadline_s, here)
 
     def pull_session(self, session: Session, message: Message, deadline_s: float) -> bool:
         """Call a user or session on another node. Return False if the target is local or cannot be found."""
@@ -197,27 +216,45 @@ class RemoteCallRouter:
         if not nodes:
             return False
         target = msgspec.structs.replace(target, deadline_ms=int(deadline_s * 1000))
-        passed = 0
-
-        def retry(node: int) -> bool:
-            """Look for the target again, since its session may have just migrated."""
-            nonlocal passed
-            passed |= node
-            if self._is_here(session, target):
-                pull.finish()
-                try:
-                    self._procedures.pull_session(session, message, deadline_s)
-                except errors.RelayError as error:
-                    self._hub.refuse(session, message, error)
-                return True
-            nodes = remote_nodes.find(session.realm.name, target, passed)
-            if nodes:
-                pull.ask(nodes & -nodes)
-            return bool(nodes)
-
-        pull = self._begin(session, message, target, deadline_s, retry)
-        pull.ask(nodes & -nodes)
+        self._begin(session, message, CallPlan(self, target, deadline_s), nodes & -nodes)
         return True
+
+    def retry(self, call: OutboundRemoteCall) -> bool:
+        """Route a call again after a node has reported that it has no provider. Return False if there is no other."""
+        if call.plan.target.what == internode.PROCEDURE:
+            return self._retry_procedure(call)
+        return self._retry_session(call)
+
+    def _retry_procedure(self, call: OutboundRemoteCall) -> bool:
+        remote_nodes, realm, plan, message = self._hub.remote_nodes, call.caller.realm, call.plan, call.message
+        assert remote_nodes is not None
+        wanted = plan.target.name
+        own = self._procedures.offer(realm, wanted, message) if plan.here else None
+        node = remote_nodes.choose(realm.name, wanted, own, message, call.tried)
+        if node:
+            call.ask(node)
+        elif own is None and not (plan.here and self._hub.local_unknown is not None):
+            return False
+        else:
+            call.finish()
+            self._call_locally(call.caller, message, wanted, plan.deadline_s, call.tried)
+        return True
+
+    def _retry_session(self, call: OutboundRemoteCall) -> bool:
+        """Look for the target again, since its session may have just migrated."""
+        remote_nodes, session, target = self._hub.remote_nodes, call.caller, call.plan.target
+        assert remote_nodes is not None
+        if self._is_here(session, target):
+            call.finish()
+            try:
+                self._procedures.pull_session(session, call.message, call.plan.deadline_s)
+            except errors.RelayError as error:
+                self._hub.refuse(session, call.message, error)
+            return True
+        nodes = remote_nodes.find(session.realm.name, target, call.tried)
+        if nodes:
+            call.ask(nodes & -nodes)
+        return bool(nodes)
 
     def _is_here(self, caller: Session, target: Target) -> bool:
         if target.what == internode.SESSION:
@@ -237,18 +274,18 @@ class RemoteCallRouter:
         except errors.RelayError as error:
             self._hub.refuse(session, message, error)
 
-    def _begin(
-        self, session: Session, message: Message, target: Target, deadline_s: float, retry: Callable[[int], bool]
-    ) -> OutboundRemoteCall:
-        fields = self._hub.forwarded(message.fields, FORWARDED | {kinds.PROVIDER}, session)
+    def _begin(self, session: Session, message: Message, plan: CallPlan, node: int, passed: int = 0) -> None:
         remote_nodes = self._hub.remote_nodes
         if message.flags & kinds.MORE and remote_nodes is not None and not remote_nodes.knows(internode.PARTS):
             raise errors.Unsupported("a node of the cluster runs an older version that does not support streamed calls")
-        flags = message.flags & ASKED_FLAGS
-        asked = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, session.sender)
-        pull = OutboundRemoteCall(session, message.seq, asked, target, retry)
-        self._hub.wheel.add(pull, deadline_s)
-        return pull
+        kind = OutboundRemoteCall if self._hub.on_accepted is None else ObservedOutboundCall
+        call = kind(session, message, plan, passed)
+        try:
+            call.ask(node)
+        except Exception:
+            call.finish()  # the call was never sent, so the exception is the only response
+            raise
+        self._hub.wheel.add(call, plan.deadline_s)
 
     def serve(
         self, realm: Realm, target: Target, message: Message, reply: Callable[[Message], object]
@@ -279,7 +316,8 @@ class RemoteCallRouter:
         asked = hub.fit(bare, provider)
         if message.flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
             check_able(provider, asked)
-        pending = InboundRemoteCall(hub, provider, registration, reply)
+        kind = InboundRemoteCall if hub.on_accepted is None else ObservedInboundCall
+        pending = kind(hub, provider, registration, reply)
         if message.flags & kinds.MORE:
             pending.open = message.name
         elif registration is not None and not named and may_decline(provider):
@@ -292,13 +330,3 @@ class RemoteCallRouter:
             pending.finish()  # the call was never sent, so the exception is the only response
             raise
         return pending
-
-
-def _no_retry(node: int) -> bool:
-    """Decline to retry a call that has finished."""
-    return False
-
-
-def _no_offer(realm: Realm, name: str, message: Message) -> tuple[str, int, int] | None:
-    """Report no local providers."""
-    return None

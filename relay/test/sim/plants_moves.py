@@ -93,8 +93,8 @@ MOVES: Final = (
      "internode.GROUP, internode.OPERATE"),
     ("member-here-told-left", "core.internode.inbound", "        if not self._is_here(message):\n",
      "        if True:\n"),
-    ("moved-here-not-asked", "core.rpc.remote_calls", "            if self._is_here(session, target):\n",
-     "            if False:\n"),
+    ("moved-here-not-asked", "core.rpc.remote_calls", "        if self._is_here(session, target):\n",
+     "        if False:\n"),
     ("moved-user-not-followed", "core.rpc.remote_calls", "in (errors.NoProvider.code, errors.NoReceiver.code)",
      "== errors.NoProvider.code"),
 )  # fmt: skip

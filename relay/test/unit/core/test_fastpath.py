@@ -296,13 +296,11 @@ class ChangeTests(LaneCase):
         self.assertEqual(self.long_ways(), set())
 
     def test_other_nodes(self) -> None:
-        """They are asked and told; of a push, whether they have the user."""
-        remote_nodes = mock.Mock(grouped=False, **{f"{name}.return_value": 0 for name in ("choose", "find", "publish")})
-        joined = self.after(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
-        self.assertEqual(joined, {"pull", "publish"})
-        self.assertEqual(
-            [each.call_count for each in (remote_nodes.choose, remote_nodes.find, remote_nodes.publish)], [2] * 3
-        )
+        """Messages stay on the fast path in a cluster, which asks where else they must go."""
+        results = {"candidates": 0, "push_route": None, "event_route": None, "choose": 0, "find": 0, "publish": 0}
+        remote_nodes = mock.Mock(grouped=False, **{f"{name}.return_value": each for name, each in results.items()})
+        self.assertEqual(self.after(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes)), set())
+        self.assertEqual([getattr(remote_nodes, name).call_count for name in results], [1] * 6)
 
     def test_migrating_sessions_use_python_path(self) -> None:
         """Neither from a session that moves nor to one."""

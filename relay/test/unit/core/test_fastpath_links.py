@@ -1,4 +1,4 @@
-"""Tests which pushes between nodes take the C fast path (``links.c``), and that it behaves like the Python path."""
+"""Tests which pushes and publications between nodes take the C fast path, and that it behaves like Python."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from relay.errors import RemoteProtocolError
 from relay.test.campaigns.fastpath_fuzz import NARROW
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.models.fastpath_twins import Side, Twins
-from relay.test.unit.core.test_fastpath import PUSH, LaneCase, session_of
+from relay.test.unit.core.test_fastpath import PUBLISH, PUSH, LaneCase, asking, session_of
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -51,22 +51,30 @@ class Linked:
         self.left: list[tuple[int, bytes]] = []
         self.told = 0
         transport = self.cluster.transports[1]
-        send, tell = transport.send, self.exchange.here.tell
+        send = transport.send
 
         def sent(node: int, lane: int, frame: bytes) -> bool:
             self.left.append((node, frame))
             return send(node, lane, frame)
 
-        def counted(realm: str, target: Target, message: Message) -> object:
+        def counted(handle: Callable[..., object], *args: object) -> object:
             self.told += 1
-            return tell(realm, target, message)
+            return handle(*args)
 
-        vars(transport)["send"], vars(self.exchange.here)["tell"] = sent, counted
+        vars(transport)["send"] = sent
+        table = self.exchange.arrivals._table
+        for op in (codec.EVENT, codec.TARGETED, codec.PULL, codec.REPLY):
+            table[op] = partial(counted, table[op])
 
     def state(self) -> object:
         """What has left since this was asked last, and the counters."""
         left, self.left = self.left, []
-        return left, self.exchange.arrivals.failed, [(each.sent, each.dropped) for each in self.exchange.peers.all]
+        delivery, calls = self.exchange.delivery, self.exchange.delivery.calls
+        return (
+            left, self.exchange.arrivals.failed, dict(delivery.providers.in_flight), len(delivery.queries),
+            [(number, each.node, each.load) for number, each in calls._outgoing.items()],
+            [(each.sent, each.dropped, list(calls.link_to(each).incoming)) for each in self.exchange.peers.all],
+        )  # fmt: skip
 
 
 class LinksCase(LaneCase):
@@ -122,14 +130,14 @@ class LeavingTests(LinksCase):
         self.assertEqual(self.sends(AWAY, PUSH, msgspec.structs.replace(AWAY, fields={kinds.USER: "zoe"})), 0)
         self.assertEqual([len(each.take()) for each in (self.node.eve, *others)] + [len(self.bob.take())], [1] * 6)
         mixed = [msgspec.structs.replace(AWAY, body=b"%d" % number, seq=number % 2) for number in range(4)]
-        self.assertEqual(self.sends(*mixed), 2)
+        self.assertEqual(self.sends(*mixed), 0)
         got = [(each.body, each.get(kinds.FROM_USER)) for each in self.node.eve.take()]
         self.assertEqual(got, [(each.body, "ann") for each in mixed])
 
     def test_here_and_there(self) -> None:
         """A user with sessions on both gets it on both."""
         others = [each.cluster.guest(2, "bob") for each in self.nodes.values()]
-        self.assertEqual(self.sends(PUSH), 1)
+        self.assertEqual(self.sends(PUSH), 0)
         self.assertEqual([len(self.bob.take()), *(len(each.take()) for each in others)], [1] * 3)
 
     def test_undeliverable_or_denied_push_is_refused(self) -> None:
@@ -161,7 +169,7 @@ class LeavingTests(LinksCase):
     def test_pushes_are_counted_for_resume(self) -> None:
         """They count for a resume."""
         self.meet(config=Config(timing=Timing(resume_ack_bytes=500)))
-        self.assertEqual(self.sends(*[AWAY] * 9), 2)
+        self.assertEqual(self.sends(*[AWAY] * 9), 0)
         self.assertEqual([each.get(kinds.RECEIVED) for each in self.ann.take()], [4, 8])
 
 
@@ -182,8 +190,8 @@ class ArrivingTests(LinksCase):
         """Each of the others goes the long way, in its place."""
         session = session_of(self.twins.sides[0], "bob").id
         others: tuple[Callable[..., bytes], ...] = (
-            partial(record, number=9), partial(record, flags=kinds.LATEST), partial(record, sender=None),
-            partial(record, fields={kinds.METADATA: {"a": "b"}}),
+            partial(record, flags=kinds.LATEST), partial(record, sender=None),
+            partial(record, fields={kinds.ORDERING_KEY: "a"}),
             partial(record, Target(internode.USER, "bob", way="w")),
             partial(record, Target(internode.SESSION, session, may=("**",))), partial(record, name="$own"),
         )  # fmt: skip
@@ -252,16 +260,96 @@ class ArrivingTests(LinksCase):
         self.assertEqual(readings, {b"c": "c"})
 
 
+class AcknowledgementTests(LinksCase):
+    """Pushes whose sender wants to know how many sessions they reached."""
+
+    def test_sent_push_counts_all_nodes(self) -> None:
+        for each in self.nodes.values():
+            each.cluster.guest(2, "bob")
+        fields = {kinds.USER: "eve", kinds.METADATA: {"a": "b"}}
+        pushes = msgspec.structs.replace(PUSH, seq=1), msgspec.structs.replace(AWAY, seq=2, fields=fields)
+        self.assertEqual(self.sends(*pushes), 0)
+        got = [(each.seq, each.get(kinds.ADDRESSED), each.get(kinds.REACHED)) for each in self.ann.take()]
+        self.assertEqual(got, [(1, 2, 2), (2, 1, 1)])
+        self.assertEqual([each.get(kinds.METADATA) for each in self.node.eve.take()], [{"a": "b"}])
+
+    def test_received_push_is_counted(self) -> None:
+        self.twins.client("browser", "bob")
+        self.twins.both(lambda side: self.nodes[side].eve.send(kinds.PUSH, "m", b"", user="bob", metadata={"a": "b"}))
+        self.agree()
+        self.assertEqual([(each.get(kinds.ADDRESSED), each.get(kinds.REACHED)) for each in self.node.eve.got], [(2, 2)])
+        self.assertEqual(self.node.told, 0)
+
+
+class PublicationTests(LinksCase):
+    """Bob subscribes to ``room`` on node 1, and Eve on node 2."""
+
+    def meet(self, ann: str = "browser", bob: str = "browser", resume: bool = True, **options: Any) -> None:
+        super().meet(ann, bob, resume, **options)
+        self.bob.send(asking(kinds.SUBSCRIBE, "room"))
+        self.eve_sends(kinds.SUBSCRIBE, "room", {})
+        self.bob.take()
+        self.node.eve.take()
+
+    def eve_sends(self, *args: Any, **more: Any) -> None:
+        self.twins.both(lambda side: self.nodes[side].eve.send(*args, **more))
+        self.agree()
+
+    def test_publications_reach_all_nodes_in_order(self) -> None:
+        for each in self.nodes.values():
+            each.cluster.guest(3, "zoe").send(kinds.SUBSCRIBE, "*", {})
+        self.agree()
+        options = ((0, None), (5, None), (0, {kinds.METADATA: {"a": "b"}}), (6, None))
+        sent = [Message(kinds.PUBLISH, "room", b"%d" % n, kinds.JSON, 0, *each) for n, each in enumerate(options)]
+        self.assertEqual(self.sends(*sent), 0)
+        for receiver in (self.bob, self.node.eve):
+            self.assertEqual([each.body for each in receiver.take()], [each.body for each in sent])
+        self.assertEqual([(each.seq, each.get(kinds.REACHED)) for each in self.ann.take()], [(5, 3), (6, 3)])
+
+    def test_publication_without_remote_subscribers(self) -> None:
+        self.assertEqual(self.sends(Message(kinds.PUBLISH, "empty", seq=5)), 0)
+        self.assertEqual([each.get(kinds.REACHED) for each in self.ann.take()], [0])
+
+    def test_lost_node_is_reported_as_unsure(self) -> None:
+        self.twins.both(lambda side: self.nodes[side].cluster.transports[1].held.add(2))
+        self.assertEqual(self.sends(Message(kinds.PUBLISH, "room", seq=5)), 0)
+        self.twins.both(lambda side: self.nodes[side].cluster.part(2))
+        self.agree()
+        self.assertEqual([(each.get(kinds.REACHED), each.get(kinds.UNSURE)) for each in self.ann.take()], [(1, 1)])
+
+    def test_only_channels_with_a_shared_subscription_leave_the_fast_path(self) -> None:
+        self.meet("tcp")
+        self.eve_sends(kinds.SUBSCRIBE, "$group.g.jobs", {})
+        self.node.eve.take()
+        self.assertEqual((self.sends(PUBLISH), self.sends(Message(kinds.PUBLISH, "jobs"))), (0, 1))
+        self.assertEqual([each.name for each in self.node.eve.take()], ["room", "jobs"])
+
+    def test_received_events_are_delivered_and_counted(self) -> None:
+        other = self.twins.client("json", "max")
+        other.send(asking(kinds.SUBSCRIBE, "*"))
+        self.eve_sends(kinds.PUBLISH, "room", {"a": 1}, seq=9, metadata={"a": "b"})
+        self.assertEqual((self.node.told, self.node.eve.answer(9).get(kinds.REACHED)), (0, 3))
+        self.assertEqual([each.got[-1].get(kinds.METADATA) for each in (self.bob, other)], [{"a": "b"}] * 2)
+
+    def test_events_keep_their_senders_and_order(self) -> None:
+        senders = [TOLD.sender, TOLD.sender, sender_of("default", "zoe", "s2-2", ""), None, TOLD.sender]
+        events = [Message(kinds.EVENT, "room", b"%d" % n, kinds.JSON, sender=each) for n, each in enumerate(senders)]
+        self.assertEqual(self.arrive(*(message_record(b"default", each) for each in events)), 1)
+        got = [(int(each.body), each.get(kinds.FROM_USER)) for each in self.bob.take()]
+        self.assertEqual(got, list(enumerate(["eve", "eve", "zoe", None, "eve"])))
+
+
 class SafetyTests(LinksCase):
     """The compiled code takes nothing on trust, and leaves nothing behind."""
 
     def test_wrong_arguments_raise_type_error(self) -> None:
         """Each wrong one is a ``TypeError``; what the tables have wrong is left to Python."""
         batch = frame_of([record()])
-        right: Any = (self.twins.sides[0].core.gate.lane, batch, 1, DecodeCache(len), DecodeCache(len), self.fail)
+        link = self.node.exchange.delivery.calls.link_to(self.node.exchange.peers.by_node[2])
+        right: Any = (self.twins.sides[0].core.gate.lane, link, batch, 1, DecodeCache(len), DecodeCache(len), self.fail)
         self.assertEqual(extension.arrive(*right), (1, len(batch)))
         self.assertRaises(TypeError, extension.arrive, *right[1:])
-        for place, wrong in (*((place, object()) for place in range(6)), (2, len(batch) + 1)):
+        for place, wrong in (*((place, object()) for place in range(7)), (3, len(batch) + 1)):
             self.assertRaises(TypeError, extension.arrive, *right[:place], wrong, *right[place + 1 :])
 
     def test_no_leak(self) -> None:

@@ -1,0 +1,81 @@
+"""The fast path's decisions about other nodes. ``links.c`` and ``remote_calls.c`` ask for one for each batch."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from relay.core.internode.outbound import answer_with
+from relay.wire import kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.fastpath.route_cache import CachedRoute
+    from relay.core.rpc.procedures import ProcedureRouter
+    from relay.core.sessions.session import Session
+    from relay.interfaces.links import CallRoute, LinkRoute
+    from relay.wire.message import Fields
+
+# The results of ``locate`` other than a route. They match the enum in ``lane.h``.
+ONLY_HERE: Final = 0
+"""No other node provides the procedure."""
+CHOSEN_HERE: Final = 1
+"""The procedure's policy has chosen this node for one call."""
+UNDECIDED: Final = 2
+"""Nothing was chosen, and the call must take the slow path."""
+
+_NO_FIELDS: Final = Message(kinds.PULL)
+
+
+def locate(
+    procedures: ProcedureRouter, session: Session, name: str, deadline_s: float, fields: Fields | None, is_ready: bool
+) -> CallRoute | int:
+    """Choose the node for a call, as ``RemoteCallRouter.pull`` does.
+
+    Args:
+        is_ready: Whether the C code can pass the call to any local provider that has registered exactly ``name``.
+    """
+    remote_nodes, realm = session.hub.remote_nodes, session.realm
+    assert remote_nodes is not None
+    node = remote_nodes.candidates(realm.name, name)
+    if not node:
+        return ONLY_HERE
+    own = procedures.offer(realm, name, _NO_FIELDS)
+    is_only = own is None and node.bit_count() == 1
+    if not is_only:
+        if own is not None and not (is_ready and own[0] == name):
+            return UNDECIDED
+        node = remote_nodes.choose(realm.name, name, own, _NO_FIELDS, 0)
+        if not node:
+            return CHOSEN_HERE
+    plan = procedures.far.plan(name, deadline_s)
+    return remote_nodes.call_route(node, realm.name, plan.target, session, plan, fields, is_only)
+
+
+def link_route(session: Session, route: CachedRoute, user: str) -> LinkRoute | None:
+    """Return the route to the other nodes that must get a publication, or a push to ``user``, if there are any."""
+    remote_nodes = session.hub.remote_nodes
+    assert remote_nodes is not None
+    if route.action == "push":
+        return remote_nodes.push_route(session.realm.name, user)
+    return remote_nodes.event_route(session.realm.name, route.name)
+
+
+def await_counts(
+    session: Session, route: CachedRoute, remote: LinkRoute, addressed: int, requests: list[tuple[int, int]]
+) -> list[int]:
+    """Acknowledge pushes or publications once other nodes have counted their receivers.
+
+    Args:
+        addressed: For a push, the number of local sessions that the user has.
+        requests: The seq of each message, and the number of local sessions that it has reached.
+
+    Returns:
+        The numbers for their records.
+    """
+    remote_nodes = session.hub.remote_nodes
+    assert remote_nodes is not None
+    kind, local = (kinds.PUSH, addressed) if route.action == "push" else (kinds.PUBLISH, None)
+    return [
+        remote_nodes.await_counts(remote.nodes, answer_with(session, Message(kind, route.name, seq=seq), local, count))
+        for seq, count in requests
+    ]
