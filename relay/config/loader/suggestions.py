@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import difflib
 import functools
 import re
 from collections.abc import Iterator
@@ -25,6 +26,8 @@ from relay.config.loader.schema import Path
 LINE_CHARACTERS_MAX: Final = 80
 SECTIONS_MAX: Final = 3
 """If more sections than this have a setting of the same name, none of them is suggested."""
+TYPO_SIMILARITY_MIN: Final = 0.75
+"""A name that is at least this similar to a setting of its section counts as a misspelling of that setting."""
 PORTS: Final = ("port", "listen", "bind", "http_port", "tcp_port")
 HOSTS: Final = ("host", "interface", "ip", "bind_address")
 """Names that other servers use for the host in an address. ``PORTS`` has their names for the port."""
@@ -69,16 +72,18 @@ def corrected_name(path: Path, beside: Any) -> str:
     if len(path) == 1 and name in PORTS and (address := endpoint_for(value, _host(beside))):
         return f"write `{line_for('listeners', [{'address': address, 'protocols': ['http', 'websocket']}])}`"
     homes = _sections_by_setting().get(name, ())
+    if len(homes) > 1 and len(path) > 1 and (parent := shapes.section(shapes.at(path[:-1]) or shapes.root())):
+        # Several sections have this name, so it is more likely a guess or a typo than a misplaced setting.
+        names = [each.encode_name for each in parent.fields]
+        if difflib.get_close_matches(name, names, 1, TYPO_SIMILARITY_MIN):
+            return ""
+        return f"the settings of {shapes.dotted(path[:-1])} are {', '.join(names)}"
     if not 0 < len(homes) <= SECTIONS_MAX:
         return ""
     if homes == ("",):
         return "it belongs to the top level: write it without indentation"
     places = [f"each of {each[:-2]}" if each.endswith("[]") else each or "the top level" for each in homes]
     where = f"it belongs to {' or '.join(places)}"
-    if len(homes) > 1 and len(path) > 1 and (parent := shapes.section(shapes.at(path[:-1]) or shapes.root())):
-        # Several sections have this name, so it is more likely a guess than a misplaced setting.
-        names = ", ".join(each.encode_name for each in parent.fields)
-        return f"the settings of {shapes.dotted(path[:-1])} are {names}"
     if len(homes) > 1 or "[" in homes[0]:
         return where
     first, *inner = homes[0].split(".")
@@ -115,7 +120,8 @@ def _sections_by_setting() -> dict[str, tuple[str, ...]]:
     """Map each setting name to the sections that have it. "" is the top level."""
     found: dict[str, dict[str, None]] = {}
     for section, name in _settings(shapes.root(), ""):
-        found.setdefault(name, {})[section] = None
+        if not section.startswith("standby_listeners"):  # it only repeats the settings of ``listeners``
+            found.setdefault(name, {})[section] = None
     return {name: tuple(sections) for name, sections in found.items()}
 
 

@@ -61,6 +61,13 @@ class CoercionTests(ConfigCase):
     def test_guessed_name_lists_the_sections_settings(self):
         self.assertIn("the settings of redis are address, ", self.sentence("redis: {url: x}"))
 
+    def test_misspelling_is_corrected_even_if_other_sections_have_that_name(self):
+        self.assertIn("did you mean keys?", self.sentence("api: {key: x}"))
+
+    def test_misplaced_listener_setting_has_one_home(self):
+        found = self.sentence("listeners: [{address: 'tcp:1', native: false}]")
+        self.assertTrue(found.endswith("it belongs to listeners[].websocket"), found)
+
 
 class InvisibleCharacterTests(ConfigCase):
     def test_line_and_cause_are_named(self):

@@ -104,7 +104,7 @@ class EndpointTests(SynchronousTestCase):
         for address, expected in (
             ("tpc:80", "there is no endpoint type 'tpc'; did you mean tcp?"),
             ("8000", "not an endpoint; write `address: tcp:8000`"),
-            ("80a", "there is no endpoint type '80a'; the valid names are systemd, tcp, tcp6, unix"),
+            ("80a", "there is no endpoint type '80a'; the valid names are systemd, tcp, tcp6, unix, unixpacket"),
             ("tcp", "expected a port from 0 to 65535 after tcp:, got ''"),
             ("tcp:http", "expected a port from 0 to 65535 after tcp:, got 'http'"),
             ("tcp:65536", "expected a port from 0 to 65535 after tcp:, got '65536'"),
