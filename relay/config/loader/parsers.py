@@ -21,7 +21,6 @@ from relay.config import Config
 from relay.config.loader.invisible import cleaned, invisible_characters
 from relay.config.loader.redaction import masked_line
 from relay.config.loader.schema import Path, struct
-from relay.config.loader.xml_file import parse_xml
 from relay.config.types import Sent
 from relay.errors import ConfigError
 
@@ -252,6 +251,8 @@ def _toml(text: str) -> tuple[Tree, Line]:
 
 
 def _xml(text: str, settings: type[msgspec.Struct] | None = Config) -> tuple[Tree, Line]:
+    from relay.config.loader.xml_file import parse_xml  # only needed for XML files
+
     return parse_xml(text, None if settings is None else struct(settings))
 
 

@@ -34,6 +34,7 @@ class _Element:
     name: str
     line: int
     text: str = ""
+    chunks: list[str] = attrs.field(factory=list)
     null: bool = False
     children: list[_Element] = attrs.field(factory=list)
 
@@ -70,11 +71,11 @@ def _root(text: str) -> _Element:
         stack.append(element)
 
     def characters(data: str) -> None:
-        stack[-1].text += data
+        stack[-1].chunks.append(data)
 
     def end(name: str) -> None:
         element = stack.pop()
-        element.text = element.text.strip()
+        element.text = "".join(element.chunks).strip()
         if element.text and element.children:
             raise ConfigError(f":{element.line}: <{name}> has both text and settings; put the text in an element")
 
