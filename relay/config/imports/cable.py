@@ -1,7 +1,7 @@
 """Converts Cable's ``config.yaml`` to a relay configuration.
 
 There are two formats: the one that Cable's code reads, and an earlier one that its README still shows. The earlier one
-has no ``messageRoute``, a single ``redis.address``, four Kafka topics and no ``enabled`` switches.
+has no ``messageRoute``, no ``auth``, a single ``redis.address``, four Kafka topics and no ``enabled`` switches.
 """
 
 from __future__ import annotations
@@ -24,12 +24,13 @@ def imported(old: ForeignConfig) -> Json:
     """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for Cable."""
     if not old.parts("listeners"):
         raise ConfigError("there are no listeners; is this the configuration of Cable?")
-    earlier = not old.parts("messageRoute")
-    method, secret = old.take("auth.method", "pass"), old.take("auth.secret", "")
+    earlier = not old.parts("messageRoute") and not old.parts("auth")
+    method, secret = old.take("auth.method", "pass" if earlier else ""), old.take("auth.secret", "")
     routes, topics = _routes(old)
     bridges, copies = _kafka(old, topics, earlier)
-    access, login = _access(method, secret)
-    options = _given(kinds=routes, copies=copies) | login
+    permit = _permit({"user", "channel"} if earlier else {each["to"] for each in routes}, copies)
+    access, login = _access(method, secret, permit)
+    options = _given(kinds=routes if earlier else routes or _drop_all(), copies=copies) | login
     opened: list[Json] = []
     standby: list[Json] = []
     for key in [f"listeners.{each}" for each in old.parts("listeners")]:
@@ -37,11 +38,12 @@ def imported(old: ForeignConfig) -> Json:
         (opened if old.take(f"{key}.autoStart", False) else standby).append(listener)
     for key, port, carrier in (("httpPort", 1888, "http"), ("grpcPort", 1887, "grpc")):
         place = {"name": f"api-{carrier}", "address": f"tcp:{old.take(key, port)}"}
-        opened.append(place | {"protocols": ["cable", carrier]})
+        # These listeners also accept Cable's clients, whose messages must not bypass the routes there.
+        opened.append(place | {"protocols": ["cable", carrier], "cable": {"kinds": _drop_all()}})
     old.notes.append("httpPort, grpcPort: back ends need a key now; `relay key api NAME --role admin` makes one")
     found = _given(
-        listeners=opened, standby_listeners=standby, auth=_auth(old, method, secret),
-        redis=_redis(old, method, earlier), bridges=bridges, mesh=_mesh(old), log=_log(old),
+        listeners=opened, standby_listeners=standby, auth=_auth(old, method, secret, permit),
+        redis=_redis(old, method, earlier, permit), bridges=bridges, mesh=_mesh(old), log=_log(old),
     )  # fmt: skip
     old.drop("trace", "spans go by OTLP over HTTP, to `tracing.url`")
     old.drop("metrics", "Prometheus reads them at /metrics")
@@ -51,6 +53,11 @@ def imported(old: ForeignConfig) -> Json:
 def _given(**settings: object) -> Json:
     """Return the settings that are not empty."""
     return {name: value for name, value in settings.items() if value}
+
+
+def _drop_all() -> list[Json]:
+    """Return a value for ``cable.kinds`` that drops every message. An empty list would route them all."""
+    return [{"kind": 0, "to": "none"}]
 
 
 def _listener(old: ForeignConfig, key: str) -> Json:
@@ -120,18 +127,27 @@ def _sink(kind: int, topic: str, key: str) -> Json:
     return {"name": f"cable-{kind}", "channel": f"cable-copies.{kind}", "topic": topic, "key": key, "headers": headers}
 
 
-def _access(method: str, secret: str) -> tuple[Json, Json]:
+def _permit(destinations: set[str], copies: list[Json]) -> Json:
+    """Return the permissions that the routes need. Cable's server lets its clients do nothing else."""
+    return _given(
+        push=["**"] if "user" in destinations else [],
+        publish=["**"] if "channel" in destinations else [each["channel"] for each in copies],
+        broadcast=["cable.*"] if "all" in destinations else [],
+    )
+
+
+def _access(method: str, secret: str, permit: Json) -> tuple[Json, Json]:
     """Return the settings for a client listener, and for its ``cable`` section, if users have no passwords."""
-    anybody = {"anonymous": {"access": "public", "names": True}}
+    anybody = {"anonymous": {"access": "public", "names": True, "permissions": permit}}
     if method == "pass":
         return anybody, {"passwords": False}
     return (anybody, {"shared_password": secret}) if method == "static" and secret else ({}, {})
 
 
-def _auth(old: ForeignConfig, method: str, secret: str) -> Json:
+def _auth(old: ForeignConfig, method: str, secret: str, permit: Json) -> Json:
     old.drop("auth")
     if method == "jwt" and len(secret.encode()) >= SECRET_BYTES_MIN:
-        return {"jwt": [{"algorithms": ["HS256"], "secret": secret}]} | NOBODY
+        return {"jwt": [{"algorithms": ["HS256"], "secret": secret, "permissions": permit}]} | NOBODY
     if method == "pass" or (method == "static" and secret):
         who = "any client" if method == "pass" else "any client that knows the password"
         old.notes.append(f"auth.method: as before, {who} may log in as any user")
@@ -144,7 +160,7 @@ def _auth(old: ForeignConfig, method: str, secret: str) -> Json:
     return NOBODY
 
 
-def _redis(old: ForeignConfig, method: str, earlier: bool) -> Json:
+def _redis(old: ForeignConfig, method: str, earlier: bool, permit: Json) -> Json:
     addresses = old.texts("redis.addresses")
     if single := old.take("redis.address", ""):
         addresses.append(single)
@@ -157,10 +173,10 @@ def _redis(old: ForeignConfig, method: str, earlier: bool) -> Json:
     if not port.isdecimal():
         raise ConfigError("redis: expected addresses of the form HOST:PORT")
     host = host.strip("[]").replace(":", "\\:") or "127.0.0.1"
-    users = {"join_prefix": old.take("redis.joinPrefix", "cable-user-join:"), "write": True}
+    users: Json = {"join_prefix": old.take("redis.joinPrefix", "cable-user-join:"), "write": True}
     passwords, database = old.take("redis.authPrefix", "cable-user-auth:"), old.take("redis.db", 0)
     if method == "redis":
-        users["auth_prefix"] = passwords
+        users |= {"auth_prefix": passwords, "permissions": permit}
     # With several addresses, Cable uses Redis Cluster, which has only database 0.
     return _given(
         address=f"tcp:{host}:{port}", seeds=seeds, database=0 if seeds else database,

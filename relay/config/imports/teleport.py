@@ -18,7 +18,10 @@ def imported(old: ForeignConfig) -> Json:
     prefixes = [key.removesuffix(name) for key in old.remaining() for name in ADDRESSES if key.split(".")[-1] == name]
     if not prefixes:
         raise ConfigError(f"there is no {' or '.join(ADDRESSES)}; is this the configuration of a Teleport server?")
-    old.notes.append("as before, peers need no credentials; the server's handlers must become relay's procedures")
+    old.notes.append("the server's handlers must become relay's procedures; narrow `permissions` to their names")
+    old.notes.append(
+        "peers need no credentials; if your program checks them in a plugin, remove `anonymous` and set `teleport.auth`"
+    )
     return {"listeners": [_listener(old, prefix) for prefix in dict.fromkeys(prefixes)]}
 
 
@@ -29,7 +32,8 @@ def _listener(old: ForeignConfig, prefix: str) -> Json:
     host, number = old.take(f"{prefix}local_ip", "0.0.0.0"), old.take(f"{prefix}listen_port", 0)
     written = old.take(f"{prefix}listen_address", f"{host}:{number}")
     host, _, port = written.rpartition(":")
-    found: Json = {"protocols": ["teleport"], "anonymous": {"access": "public"}}
+    anonymous = {"access": "public", "permissions": {"call": ["**"], "push": ["**"]}}
+    found: Json = {"protocols": ["teleport"], "anonymous": anonymous}
     if network.startswith("unix"):
         address = f"{network}:" + written.replace(":", "\\:")
     elif not port.isdecimal():

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from relay.bridges.brokers.to_broker import RecordExporter
 from relay.config import Config
+from relay.config.auth import Permit
 from relay.config.loader import load as config_load
 from relay.errors import ConfigError
 from relay.node.checks.config import problems
@@ -116,6 +117,27 @@ class Imports(CommandCase):
             self.assertEqual(bool(found.listeners[0].cable.shared_password), method == "static")
             self.assertEqual("no client can log in" in remarks, method == "remote")
 
+    def test_cable_clients_may_do_only_what_the_routes_need(self) -> None:
+        """This holds for each way of logging in, and the API's ports route no messages from clients."""
+        wanted = Permit(push=("**",), publish=("cable-copies.0",))
+        for method, permit_of in (
+            ("pass", lambda found: found.listeners[0].anonymous.permissions),
+            ("jwt", lambda found: found.auth.jwt[0].permissions),
+            ("redis", lambda found: found.redis.users.permissions),
+        ):
+            found, _ = self.imported("cable", "config.yaml", CABLE.replace("METHOD", method))
+            self.assertEqual(permit_of(found), wanted)
+            self.assertEqual([[rule.to for rule in each.cable.kinds] for each in found.listeners[-2:]], [["none"]] * 2)
+
+    def test_cable_omissions_open_nothing(self) -> None:
+        """An empty ``messageRoute`` drops every message, and a missing login method admits nobody."""
+        listeners = "listeners: [{network: tcp, autoStart: true}]\n"
+        found, _ = self.imported("cable", "config.yaml", listeners + "auth: {method: pass}\nmessageRoute: {}")
+        first = found.listeners[0]
+        self.assertEqual(([each.to for each in first.cable.kinds], first.anonymous.permissions), (["none"], Permit()))
+        found, _ = self.imported("cable", "config.yaml", listeners + "messageRoute: {0: {enabled: true}}")
+        self.assertEqual((found.listeners[0].anonymous, found.auth.anonymous.enabled), (None, False))
+
     def test_cable_listener_without_auto_start_is_on_standby(self) -> None:
         """Its port stays closed, and its certificate need not exist."""
         stopped = "  - {network: tls, tls: {certFile: cert.pem, keyFile: key.pem}}\n"
@@ -159,6 +181,7 @@ class Imports(CommandCase):
             [("tcp:9090", "stream"), ("udp:127.0.0.1:9091", "kcp"), ("unixpacket:/run/a.sock", "stream")],
         )
         self.assertIn("# client.redial_times: ", remarks)
+        self.assertEqual({each.anonymous.permissions for each in found.listeners}, {Permit(call=("**",), push=("**",))})
 
     def test_due_servers_on_one_port_share_a_listener(self) -> None:
         """TCP and WebSocket have the same port in due's sample configuration."""
