@@ -7,14 +7,17 @@ servers that are connected, and applies its usual deadlines and limits.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from msgspec.structs import replace
+from OpenSSL import SSL, crypto
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.endpoints import clientFromString, connectProtocol
+from twisted.internet.interfaces import IReactorPluggableNameResolver
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
+from zope.interface import implementer
 
 from relay.config import Config, Listener
 from relay.config.teleport import Teleport, TeleportServer
@@ -34,8 +37,8 @@ from relay.wire.names import check_pattern
 NAME: Final = "teleport_servers"
 """The name that logs and metrics show in place of a listener's."""
 REDIAL_S_MIN: Final = 0.1
-LABELS: Final = {"tls": "tls", "ssl": "tls", "unix": "unix"}
-"""The transport's label for each type of endpoint other than TCP."""
+ENDPOINT_TYPES: Final = ("tcp", "tls", "unix")
+"""These are also the transports' labels. Twisted's ``ssl:`` is left out, because it accepts any certificate."""
 
 
 class TeleportServersService(NodeService):
@@ -130,7 +133,7 @@ class _Connection(Protocol):
         permit = replace(server.permissions, register=(*server.permissions.register, *server.provides))
         identity = Identity("", server.realm, permissions_for(permit, ""), NAME)
         machine = DialledTeleportProtocol(context, identity, str(server.token))
-        label = LABELS.get(server.address.partition(":")[0], "tcp")
+        label = server.address.partition(":")[0]
         if label != "unix":
             transport.setTcpNoDelay(True)
             transport.setTcpKeepAlive(True)  # The protocol has no ping that every server answers.
@@ -148,13 +151,27 @@ class _Connection(Protocol):
         self.closed.callback(str(self._stream.dialect.failed or self._stream.peer.ended or reason.getErrorMessage()))
 
 
+@implementer(IReactorPluggableNameResolver)
+class _NoReactor:
+    """Stands in for the reactor while an endpoint string is parsed, which needs none."""
+
+    nameResolver: Any = None  # noqa: N815 - Twisted's name
+
+    def installNameResolver(self, resolver: Any) -> Any:  # noqa: N802 - Twisted's name
+        raise NotImplementedError
+
+
 def check_servers(servers: Sequence[TeleportServer]) -> Iterator[str]:
     """Yield a message for each problem in ``teleport_servers``."""
     for index, server in enumerate(servers):
+        expected = f"{NAME}[{index}].address: expected tcp:HOST:PORT, tls:HOST:PORT or unix:PATH"
         try:
-            clientFromString(cast(Any, None), server.address)  # only parses it, so no reactor is needed
-        except (ValueError, TypeError, KeyError, IndexError, OSError) as error:
-            yield f"{NAME}[{index}].address: expected a client endpoint such as tcp:10.0.0.5:9090: {error}"
+            if server.address.partition(":")[0] in ENDPOINT_TYPES:
+                clientFromString(_NoReactor(), server.address)
+            else:
+                yield expected
+        except (ValueError, TypeError, KeyError, IndexError, OSError, SSL.Error, crypto.Error) as error:
+            yield f"{expected}: {error!r}"
         try:
             for pattern in server.provides:
                 check_pattern(pattern)

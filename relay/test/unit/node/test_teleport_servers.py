@@ -1,0 +1,30 @@
+"""Tests for the configuration check of ``teleport_servers``."""
+
+from pathlib import Path
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.teleport import TeleportServer
+from relay.node.compat.teleport import check_servers
+
+
+def problems(address):
+    return list(check_servers([TeleportServer(address=address, provides=("math.*",))]))
+
+
+class AddressTests(SynchronousTestCase):
+    def test_valid_addresses_cause_no_warning(self):
+        for address in ("tcp:127.0.0.1:9090", "tls:math.example:9090", "unix:/run/math.sock"):
+            self.assertEqual(problems(address), [])
+        self.assertEqual(self.flushWarnings(), [])
+
+    def test_tls_without_verification_is_rejected(self):
+        """With ``ssl:``, Twisted would send the token to any server."""
+        (found,) = problems("ssl:math.example:9090")
+        self.assertIn("tls:HOST:PORT", found)
+
+    def test_unusable_certificate_is_reported(self):
+        path = Path(self.mktemp())
+        path.write_text("not PEM")
+        (found,) = problems(f"tls:math.example:9090:certificate={path}:privateKey={path}")
+        self.assertIn("teleport_servers[0].address", found)
