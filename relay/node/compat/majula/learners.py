@@ -100,6 +100,8 @@ class Learners:
             # A Majula follower would confirm the write and then lose it.
             raise errors.Unavailable(f"the group {group} has no known leader; try again later")
         result = await self._call(replica.leader, action, {"group": group, "key": key, "value": value})
+        if not result.success:
+            raise errors.Refused(f"{replica.leader} has not accepted the write: {result.message or 'no reason given'}")
         return {"message": result.message}
 
     def tick(self) -> None:

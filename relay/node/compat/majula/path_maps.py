@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl, urlsplit
 import attrs
 
 from relay import errors
+from relay.admin.key_sessions import looks_like_key
 from relay.config.addresses import written
 from relay.config.proxy import Route
 from relay.dialects.majula.frames import is_node
@@ -99,7 +100,7 @@ class PathMaps:
             return None
         try:
             found = self._find(head)
-            if found is None:
+            if found is None or _has_api_key(head):
                 return None
             address, asked = client_of(
                 connection, head, context.locality, lambda address: not context.gate.admit(address, context.name)
@@ -118,6 +119,13 @@ class PathMaps:
             if path.startswith(prefix + "/") and all(_holds(value, query.get(name, "")) for name, value in conditions):
                 return each
         return None
+
+
+def _has_api_key(head: ParsedHead) -> bool:
+    """Return whether a request is meant for relay. A map of ``/`` must not pass an operator's key to its server."""
+    given = [value.decode("latin-1") for name, value in head.headers if name in (b"authorization", b"x-api-key")]
+    given += [value for name, value in parse_qsl(head.query) if name == "api_key"]
+    return any(looks_like_key(word) for each in given for word in each.split())
 
 
 def _split(url: str) -> tuple[str, str, int, str]:

@@ -83,14 +83,25 @@ class _LinkPort(KcpPort):
 
 
 class _Connection(WebSocketClientProtocol):  # type: ignore[misc]  # Autobahn has no types
-    """The WebSocket to the server."""
+    """The WebSocket to the server, and the producer of its transport."""
 
     def __init__(self, links: SignaledLinks) -> None:
         super().__init__()
         self._links = links
 
     def onOpen(self) -> None:
+        self.transport.registerProducer(self, True)
         self._links.opened(self)
+
+    def pauseProducing(self) -> None:
+        """Disconnect from a server that has stopped reading, because responses to it would pile up without limit."""
+        self.transport.abortConnection()
+
+    def resumeProducing(self) -> None:
+        """Do nothing, because the connection is never paused."""
+
+    def stopProducing(self) -> None:
+        """Do nothing; ``onClose`` follows."""
 
     def onMessage(self, payload: bytes, isBinary: bool) -> None:  # noqa: N803 - Autobahn's name
         self._links.received(payload)

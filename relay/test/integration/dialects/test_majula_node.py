@@ -93,10 +93,11 @@ class InProcess(TestCase):
         pairs = ((first, second), (second, first))
         await self.until(lambda: all(far.options.node in near.neighbours.newest for near, far in pairs), one, other)
 
-    async def get(self, port: int, target: str) -> tuple[int, str]:
+    async def get(self, port: int, target: str, headers: str = "") -> tuple[int, str]:
         """Return the status and body of an HTTP response."""
         visitor: Any = await connectProtocol(TCP4ClientEndpoint(REACTOR, "127.0.0.1", port), Visitor())
-        visitor.transport.write(f"GET {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
+        head = f"GET {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Connection: close\r\n\r\n"
+        visitor.transport.write(head.encode())
         await self.until(lambda: visitor.over)
         return int(visitor.got[9:12]), visitor.got.partition(b"\r\n\r\n")[2].decode()
 
@@ -164,6 +165,17 @@ class DynamicProxy(InProcess):
         self.assertEqual(await self.map("stop", f"http://{one}/app"), (200, {"ok": True}))
         self.assertEqual(await self.map("stop", f"http://{one}/app"), (400, {"error": "proxy not found"}))
         self.assertEqual((await self.get(self.web, "/app"))[0], 404)
+
+    async def test_api_keys_are_not_forwarded(self) -> None:
+        """A map of the root also covers relay's own API, whose callers must not reveal their keys to its server."""
+        server, key, path = self.serve("one"), "relay_" + "K" * 43, "/api/v1/status"
+        await self.link([server], "majula", "http")
+        await self.map("start", f"http://{server}")
+        self.assertEqual(await self.get(self.web, path, "Authorization: Bearer own\r\n"), (200, f"one {path} {server}"))
+        for target, headers in (
+            (path, f"Authorization: Bearer {key}\r\n"), (path, f"X-API-Key: {key}\r\n"), (f"{path}?api_key={key}", ""),
+        ):  # fmt: skip
+            self.assertNotIn(server, (await self.get(self.web, target, headers))[1])
 
     async def test_sdk_starts_and_stops_map(self) -> None:
         server = self.serve("one")

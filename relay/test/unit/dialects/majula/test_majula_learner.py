@@ -127,6 +127,12 @@ class LearnerTests(MajulaCase):
         self.seconds(4)
         self.failureResultOf(self.learners.execute("put", "g", "k", 2), errors.Unavailable)
 
+    def test_unconfirmed_write_fails(self):
+        self.join()
+        writing = Deferred.fromCoroutine(self.learners.execute("put", "g", "k", 1))
+        self.serve(self.n2, "put", success=False)
+        self.failureResultOf(writing, errors.Refused)
+
     def test_joins_again_after_silence(self):
         """The old copy serves reads until the new one is current."""
         self.join()
