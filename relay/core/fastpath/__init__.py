@@ -8,7 +8,10 @@ Python makes the routing decisions and caches them; the C code applies them to e
     read_loop.c      the loop over the frames of one read
     calls.c          calls and replies
     publish.c        pushes and publications
-    links.c          pushes to and from other nodes
+    remote_routes.py the decisions about other nodes
+    links.c          batches for other nodes
+    arrivals.c       the loop over the records from another node
+    remote_calls.c   calls and replies between nodes
     mqtt_read.c      MQTT's PUBLISH and PUBACK packets from clients
     mqtt_write.c     the same packets to clients
     batch.c          batches outgoing frames by receiver

@@ -49,6 +49,7 @@ as one failure.
 CHECKS = {"mypy": ["mypy"], "ruff": ["ruff", "check", "."]}
 EXTENSION_TESTS = [
     "test_speedups", "test_fastpath", "test_fastpath_batches", "test_fastpath_json", "test_fastpath_links",
+    "test_fastpath_remote_calls",
     "test_fastpath_mqtt",
     "test_binary_codec", "test_stream", "test_websocket", "test_websocket_machine", "test_reactor_joined",
 ]  # fmt: skip
