@@ -214,8 +214,10 @@ class Trimmer:
         for channel, (rows, count) in cut(self._connection, self._names, shares).items():
             missing = shares[channel] - count
             left += missing
-            if missing and (exact or rows == count):  # otherwise a later step can delete the next packed row whole
+            if missing and (exact or 0 < rows == count):  # otherwise a later step can delete the next packed row whole
                 left -= self._prune(channel, missing)
+            elif missing and not rows:
+                left -= self._prune(channel, 1)  # the oldest row is larger than the channel's share
         for channel in trimmed:
             if _is_over(channel, channel.retention):
                 over[channel] = None
