@@ -88,7 +88,8 @@ class PublishBatch:
         delivered = shared or not (
             subscribers or hub.on_stored is not None or hub.on_delivered is not None or hub.remote_nodes is not None
         )
-        if run.error is None and delivered and not hub.grouped:
+        grouped = hub.grouped and histories.groups.applies_to(run.realm, run.channel)
+        if run.error is None and delivered and not grouped:
             reached, epoch = len(list(subscribers or ())), run.epoch
             replies = [
                 Message(REPLY, "", b"", 0, 0, seq, {REACHED: reached, OFFSET: offset, EPOCH: epoch})

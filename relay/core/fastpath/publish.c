@@ -158,8 +158,6 @@ enum outcome publish_or_push(struct run *run, const struct frame *frame)
     const bool durable = AT(run->route, CachedRoute, durable) == Py_True;
     if (frame->mqtt && (durable || AT(run->route, CachedRoute, remembered) == Py_True))
         return leave(run, FOR_RULE);
-    if (durable && AT(run->hub, Hub, remote_nodes) != Py_None)
-        return leave(run, FOR_CLUSTER);
     if (durable)
         return publish_durable(run, frame);
     if (run->storing)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest import mock
+
+from zope.interface import alsoProvides
 
 from relay import errors
 from relay.config import Config, Timing
 from relay.config.history import HistoryLimits
 from relay.core.sessions.session import NOTHING_KEPT
+from relay.interfaces import ISharedHistory
 from relay.test.support.models.fastpath_twins import Side
 from relay.test.unit.core.test_fastpath import SAFE, LaneCase, asking, session_of
 from relay.wire import kinds
@@ -33,6 +37,31 @@ class SeriesTests(LaneCase):
         """A store that does not accept runs gets a record for each publication."""
         self.twins.both(lambda side: setattr(side.core.durable, "runs", False))
         self.assertEqual(self.answered() + self.answered(), [1, 3, 4, 6])
+
+    def test_history_shared_by_a_cluster(self) -> None:
+        """Subscribers are counted but left to the store to notify. A shared subscription is served from here."""
+        remote_nodes = mock.Mock(grouped=False)
+        self.twins.both(lambda side: alsoProvides(side.core.durable, ISharedHistory))
+        self.twins.both(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
+        self.answered()
+        for reached, name in ((0, "other"), (1, "safe"), (2, "$group.workers.safe")):
+            self.bob.send(asking(kinds.SUBSCRIBE, name))
+            self.stored()
+            self.assertEqual(self.ann.send(*SAFE), 0)
+            self.twins.both(lambda side: side.core.store())
+            self.twins.agree()
+            self.assertEqual([each.get(kinds.REACHED) for each in self.ann.take()], [reached] * 2)
+            self.assertEqual(len(self.bob.take()), 3 if reached == 2 else 0)
+        self.assertNotIn(kinds.PUBLISH, [call.args[2].kind for call in remote_nodes.tell.call_args_list])
+
+    def test_history_of_one_node_is_forwarded(self) -> None:
+        """If the store is not shared, the other nodes get each publication once it is stored."""
+        remote_nodes = mock.Mock(grouped=False)
+        self.twins.both(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
+        self.answered()
+        self.answered()
+        forwarded = [call.args[2].body for call in remote_nodes.tell.call_args_list]
+        self.assertEqual(forwarded, [each.body for each in SAFE] * 4)
 
     def test_durable_refused(self) -> None:
         """Each gets the store's error, or that of the limit of what waits for it."""
