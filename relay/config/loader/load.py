@@ -377,10 +377,13 @@ def _secret_text(secret: str | SecretRef, path: Path, environ: Mapping[str, str]
 
 
 def mask_secrets(config: Config) -> Config:
-    """Return ``config`` for display, with literal secrets replaced by asterisks. References are left unchanged."""
+    """Return ``config`` for display, with literal secrets replaced by asterisks.
+
+    References are left unchanged, and so are empty secrets, which asterisks would turn into passwords.
+    """
 
     def mask(secret: str | SecretRef, path: Path) -> str | SecretRef:
-        return MASK if isinstance(secret, str) else secret
+        return MASK if isinstance(secret, str) and secret else secret
 
     found = _with_secrets(config, (), mask, redaction.masked_setting)
     assert isinstance(found, Config)
