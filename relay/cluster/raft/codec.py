@@ -6,12 +6,16 @@
     snapshot  [data, index, term, [voters, learners, outgoing, next, auto_leave]]
     change    [type, node, context] or [transition, [[type, node]…], context]
 
-An empty payload is the empty change, which leaves the joint configuration and counts as zero bytes. The format is
-versioned by the link handshake, so changing a field requires a new link version.
+A membership change that ends a joint configuration has no steps. It is called the empty change, and is encoded as an
+empty payload so that it counts as zero bytes against size limits.
 
-Decoding is strict, and raises only :class:`CodecError`: for wrong shapes, negative numbers, unknown types,
-non-consecutive entries and local-only messages. Memory use is bounded by the input, because declared lengths are
-checked against the available bytes.
+The format has no version number of its own. Nodes agree on a version when they open a connection (a "link"), so
+changing a field requires a new version of the link protocol.
+
+Decoding is strict, and the only exception that it raises is :class:`CodecError`. It rejects data with the wrong
+structure, negative numbers, unknown types and non-consecutive entries. It also rejects local messages, which are the
+types that are used only within a node. Declared lengths are checked against the available bytes, so a small input
+cannot cause a large allocation.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ _NEVER_ON_THE_WIRE = LOCAL_MESSAGES | {MSG_FORGET_LEADER}
 
 
 def encode_message(message: Message) -> bytes:
-    """Encode a message for another node. Passing a local message is a bug."""
+    """Encode a message for another node. The message must not be of a type that is used only within a node."""
     assert message.type not in _NEVER_ON_THE_WIRE and not message.responses, "a local message has no encoding"
     return _encode(message)
 
@@ -71,7 +75,10 @@ def decode_message(data: bytes | memoryview) -> Message:
 
 
 def encode_conf_change(change: ConfChange | ConfChangeV2 | None) -> tuple[int, bytes]:
-    """Return the entry type and payload for a change. None is the empty change."""
+    """Return the entry type and payload for a membership change.
+
+    Pass None for the empty change, which ends a joint configuration.
+    """
     if change is None:
         return ENTRY_CONF_CHANGE_V2, b""
     if isinstance(change, ConfChange):

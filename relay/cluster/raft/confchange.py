@@ -1,13 +1,19 @@
-"""Computes Raft membership changes: one voter at a time, or any number by joint consensus (thesis 4.1, 4.3; paper 6).
+"""Computes the configuration that results from a Raft membership change.
+
+A simple change adds or removes at most one voter (Raft thesis, section 4.1). Larger changes use joint consensus (thesis
+4.3; Raft paper, section 6). The group then passes through a joint configuration with two halves: the new ("incoming")
+voters and the old ("outgoing") voters. Every decision needs a majority of each half.
 
 ::
 
     (1 2 3)  ── simple v4 ──▶  (1 2 3 4)
     (1 2 3)  ── enter_joint v4 r1 ──▶  (2 3 4)&&(1 2 3)  ── leave_joint ──▶  (2 3 4)
 
-Changes are written as ``v1 l2 r3 u4`` (voter, learner, remove, update). They are computed on copies, so an invalid one
-has no effect. A voter that is demoted while still in the outgoing half waits in ``learners_next``, because a node
-cannot be both a voter and a learner.
+In the notation ``v1 l2 r3 u4``, the steps are: make node 1 a voter, make node 2 a learner, remove node 3 and update
+node 4. Changes are computed on a copy of the configuration, so an invalid change has no effect.
+
+A node cannot be both a voter and a learner. If a voter is demoted during joint consensus, it still votes in the
+outgoing half. It is therefore listed in ``learners_next``, and becomes a learner when joint consensus ends.
 """
 
 from __future__ import annotations
@@ -43,9 +49,12 @@ class Configuration(msgspec.Struct, frozen=True):
     learners: frozenset[int] = frozenset()
     """Nodes that receive the log but do not count towards a quorum."""
     learners_next: frozenset[int] = frozenset()
-    """Voters of ``outgoing`` that become learners when the joint configuration is left; a subset of ``outgoing``."""
+    """The nodes in ``outgoing`` that will become learners when the group leaves the joint configuration."""
     auto_leave: bool = False
-    """Whether the leader leaves the joint configuration automatically once it is applied. False if not joint."""
+    """Whether the leader automatically ends the joint configuration after applying it.
+
+    This is always False in a configuration that is not joint.
+    """
 
     def __str__(self) -> str:
         text = "voters=" + describe_joint_voters(self.incoming, self.outgoing)
@@ -56,7 +65,7 @@ class Configuration(msgspec.Struct, frozen=True):
         return text + " autoleave" if self.auto_leave else text
 
     def voters(self) -> list[int]:
-        """Return the voters of both halves, sorted."""
+        """Return all voters, both incoming and outgoing, in sorted order."""
         return sorted(self.incoming | self.outgoing)
 
     def conf_state(self) -> ConfState:
@@ -71,11 +80,11 @@ class Configuration(msgspec.Struct, frozen=True):
 
 
 Members = dict[int, Progress]
-"""The progress of every member, ordered by ID."""
+"""Maps each member's ID to its replication progress, in order of ID."""
 
 
 class Changer:
-    """Computes the configuration and the progress map that follow from a change."""
+    """Computes the effect of a membership change on the configuration and on the members' replication progress."""
 
     __slots__ = (
         "_incoming",

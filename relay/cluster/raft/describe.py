@@ -1,7 +1,9 @@
-"""Formats Raft entries, messages and states as text, in the form that the scenario files compare.
+"""Formats Raft entries, messages and states as text.
 
-IDs are hexadecimal, except in the change notation ``v1 l2 r3 u4``. Payloads are quoted unless the caller supplies a
-formatter.
+The test scenarios contain this text as expected output, so the formats must not change.
+
+Node IDs are hexadecimal, except in the short notation for membership changes, such as ``v1 l2 r3 u4``. Payloads are
+shown in quotes unless the caller supplies a formatter.
 """
 
 from __future__ import annotations
@@ -109,7 +111,7 @@ def describe_conf_change(change: ConfChange | ConfChangeV2) -> str:
 
 
 def describe_read_states(states: Iterable[ReadState]) -> str:
-    """Format as ``[{4 [97 98]}]``: each index with the bytes of its context."""
+    """Format as ``[{4 [97 98]}]``: the index of each read, followed by the bytes that identify it."""
     return "[" + " ".join(f"{{{state.index} {_ids(state.request_ctx)}}}" for state in states) + "]"
 
 

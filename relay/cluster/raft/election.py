@@ -1,4 +1,4 @@
-"""Raft roles and leader election (paper 5.2, 5.4.1; thesis 3.4, 3.6, 4.2.3, 6.2, 9.6).
+"""Raft roles and leader election (Raft paper, sections 5.2 and 5.4.1; Raft thesis, 3.4, 3.6, 4.2.3, 6.2 and 9.6).
 
 ::
 
@@ -41,7 +41,7 @@ CAMPAIGN_PRE_ELECTION: Final = "CampaignPreElection"
 CAMPAIGN_ELECTION: Final = "CampaignElection"
 """Ask for votes."""
 CAMPAIGN_TRANSFER: Final = "CampaignTransfer"
-"""Ask for votes during a leadership transfer. Voters ignore the leader's lease."""
+"""Ask for votes during a leadership transfer. Nodes may vote even if they have just heard from the current leader."""
 TRANSFER_CONTEXT: Final = CAMPAIGN_TRANSFER.encode()
 
 
@@ -65,7 +65,7 @@ def reset(r: RaftState, term: int) -> None:
 
 
 def become_follower(r: RaftState, term: int, lead: int) -> None:
-    """Become a follower of ``lead``, which may be NONE, in ``term``."""
+    """Become a follower in ``term``. ``lead`` is the leader's ID, or NONE if the leader is unknown."""
     reset(r, term)
     r.lead = lead
     r.role = FOLLOWER
@@ -93,7 +93,10 @@ def become_pre_candidate(r: RaftState) -> None:
 
 
 def become_leader(r: RaftState) -> None:
-    """Become leader, and append an empty entry that commits the entries of earlier terms (paper 5.4.2, 8)."""
+    """Become the leader, and append an empty entry.
+
+    Committing that entry also commits all entries from earlier terms (paper 5.4.2, 8).
+    """
     if r.role == FOLLOWER:
         raise RaftInvariantError("invalid transition [follower -> leader]")
     reset(r, r.term)
@@ -125,9 +128,9 @@ def start_election(r: RaftState) -> None:
 def hup(r: RaftState, campaign_type: str) -> None:
     """Start a campaign if this node is eligible.
 
-    A node must not campaign while it has a committed membership change that it has not applied, because it would count
-    votes against the old majority. In this implementation a configuration takes effect when it is applied, not when it
-    is appended as in section 4.1 of the Raft thesis.
+    In this implementation, a membership change takes effect when it is applied. (In section 4.1 of the Raft thesis, it
+    takes effect when it is appended.) A node must therefore not campaign until it has applied every committed
+    membership change. Otherwise it would count votes using an outdated set of voters.
     """
     if r.role == LEADER:
         say(r.logger, DEBUG, "%x ignoring MsgHup because already leader", r.id)
@@ -225,7 +228,7 @@ def handle_vote_request(r: RaftState, m: Message) -> None:
 
 
 def handle_vote_response(r: RaftState, m: Message) -> None:
-    """Count a vote in the current campaign, and act if that decides it (paper 5.2)."""
+    """Count a vote in the current campaign, and change role if the campaign is now won or lost (paper 5.2)."""
     say(
         r.logger,
         INFO,

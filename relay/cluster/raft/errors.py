@@ -16,7 +16,7 @@ class RaftError(RelayError):
 class ProposalDropped(RaftError):
     """The proposal was not appended, and may be retried.
 
-    There is no leader, a leadership transfer is in progress, or too much data is uncommitted.
+    This happens if there is no leader, if a leadership transfer is in progress, or if too much data is uncommitted.
     """
 
     temporary = True
@@ -26,7 +26,7 @@ class ProposalDropped(RaftError):
 
 
 class CannotStepLocal(RaftError):
-    """A local-only message, such as a tick or a storage response, came from the network."""
+    """A message type that is used only within a node, such as a tick or a storage response, came from the network."""
 
     def __init__(self) -> None:
         super().__init__("raft: cannot step raft local message")

@@ -1,4 +1,4 @@
-"""The Raft message handlers of followers, candidates and pre-candidates (paper 5.1, 5.3, 7)."""
+"""Handles Raft messages on followers, candidates and pre-candidates (Raft paper, sections 5.1, 5.3 and 7)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ from relay.cluster.raft.types import (
 def handle_append(r: RaftState, m: Message) -> None:
     """Handle MsgApp by appending its entries, advancing the commit index and sending an acknowledgement.
 
-    If the entries do not fit the log, reject them with a hint of where the two logs may match.
+    If the entry that precedes them does not match this node's log, reject the message. The rejection includes a hint
+    that tells the leader the last index at which the two logs might still match.
     """
     if r.role == FOLLOWER:  # fast path: _follow, inlined
         r.election_elapsed = 0
@@ -68,7 +69,8 @@ def handle_append(r: RaftState, m: Message) -> None:
 def handle_heartbeat(r: RaftState, m: Message) -> None:
     """Handle MsgHeartbeat.
 
-    Its commit index is safe to adopt, because the leader caps it at the last entry that this node is known to have.
+    The commit index in a heartbeat can be adopted without checking the log. The leader never sends an index beyond the
+    last entry that it knows this node has.
     """
     _follow(r, m)
     r.log.commit_to(m.commit)
@@ -94,7 +96,7 @@ def handle_snapshot(r: RaftState, m: Message) -> None:
 
 
 def forward_proposal(r: RaftState, m: Message) -> None:
-    """Forward MsgProp to the leader, or drop it if there is none or forwarding is disabled."""
+    """Forward MsgProp to the leader, or drop it if no leader is known or forwarding is disabled."""
     if r.lead == NONE:
         drop_proposal(r, m)
     if r.options.disable_proposal_forwarding:
@@ -141,9 +143,11 @@ def handle_read_index_response(r: RaftState, m: Message) -> None:
 
 
 def forget_leader(r: RaftState, m: Message) -> None:
-    """Handle MsgForgetLeader: the leader is known to be down, so grant votes without waiting for its lease.
+    """Handle MsgForgetLeader, which reports that the leader is known to be down.
 
-    This is ignored with lease-based reads, which rely on no votes being granted during the lease.
+    Normally a follower refuses to vote for one election timeout after it last heard from the leader. That period is the
+    leader's lease. After this message, the follower may vote immediately. The message is ignored if lease-based reads
+    are enabled, because they are correct only if no node votes during the lease.
     """
     if r.options.read_only == READ_ONLY_LEASE_BASED:
         say(r.logger, ERROR, "ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
@@ -154,7 +158,10 @@ def forget_leader(r: RaftState, m: Message) -> None:
 
 
 def campaign_now(r: RaftState, m: Message) -> None:
-    """Handle MsgTimeoutNow by campaigning without a pre-vote, since the leader chose this node (thesis 3.10)."""
+    """Handle MsgTimeoutNow, with which the leader names this node as its successor (thesis 3.10).
+
+    The node starts an election immediately, without a pre-vote.
+    """
     say(
         r.logger,
         INFO,

@@ -1,4 +1,4 @@
-"""The Raft leader's handlers for messages and ticks (paper 5.3; thesis 3.10, 6.2, 10.2)."""
+"""The Raft leader's handlers for messages and ticks (Raft paper, section 5.3; Raft thesis, 3.10, 6.2 and 10.2)."""
 
 from __future__ import annotations
 
@@ -52,7 +52,10 @@ def handle_proposal(r: RaftState, m: Message) -> None:
 
 
 def handle_append_response(r: RaftState, m: Message) -> None:
-    """Handle MsgAppResp, including the leader's own, which arrives when its write is durable."""
+    """Handle MsgAppResp, the response to an append.
+
+    The leader also sends this message to itself once its own copy of the entries is on disk.
+    """
     pr = r.progress.get(m.from_)
     if pr is None:
         note_no_progress(r, m)
@@ -133,7 +136,10 @@ def handle_snapshot_status(r: RaftState, m: Message) -> None:
 
 
 def handle_unreachable(r: RaftState, m: Message) -> None:
-    """Handle MsgUnreachable by probing again, because pipelined appends were probably lost."""
+    """Handle MsgUnreachable, which reports that a message to a follower could not be delivered.
+
+    The appends in flight were probably lost, so the leader goes back to probing for the end of that follower's log.
+    """
     pr = _progress(r, m)
     if pr is None:
         return
@@ -195,10 +201,11 @@ def note_no_progress(r: RaftState, m: Message) -> None:
 
 
 def _handle_rejection(r: RaftState, m: Message, pr: Progress) -> None:
-    """Probe further back after a rejected append, skipping whole terms (paper 5.3, end).
+    """Handle a rejected append by retrying from an earlier index, skipping whole terms (end of paper 5.3).
 
-    The follower's entry at ``reject_hint`` has the term ``log_term``. Terms never decrease along a log, so our earlier
-    entries with a higher term cannot match.
+    The rejection states that the follower's entry at ``reject_hint`` has the term ``log_term``. Terms never decrease
+    along a log, so none of the follower's earlier entries has a higher term. The leader can therefore skip its own
+    entries with a higher term, because they cannot match.
     """
     say(
         r.logger,

@@ -5,8 +5,9 @@
     ── compacted ──┃── applied ── applying ── committed ──────── last
                 first_index
 
-Entries are only appended, possibly replacing a conflicting tail that is not committed. If two logs have the same term
-at an index, they are identical up to that index. One comparison therefore decides whether an append fits (paper 5.3).
+The log changes only by appending. An append may replace conflicting entries at the end of the log, but never committed
+ones. If two logs have the same term at some index, they are identical up to that index (Raft paper, section 5.3). To
+validate an append, it is therefore enough to compare the term of the one entry that precedes it.
 """
 
 from __future__ import annotations
@@ -69,9 +70,10 @@ class RaftLog:
         )
 
     def maybe_append(self, term: int, index: int, entries: tuple[Entry, ...], committed: int) -> int | None:
-        """Append a leader's entries after ``(term, index)``. Return their last index, or None if the log has no match.
+        """Append entries from the leader, which follow the entry with the given ``term`` and ``index``.
 
-        This is AppendEntries, receiver steps 2 to 5 (paper figure 2).
+        Return the index of the last of these entries, or None if this log does not contain the preceding entry. This
+        implements the receiver's steps 2 to 5 of AppendEntries (paper figure 2).
         """
         if index == self.last_index and term == self.last_term:  # fast path: nothing can conflict at the end
             if entries:
@@ -111,20 +113,20 @@ class RaftLog:
         return last.index
 
     def next_committed_entries(self, allow_unstable: bool) -> tuple[Entry, ...]:
-        """Return the next entries to apply. They must be durable unless ``allow_unstable`` is set."""
+        """Return the next entries to apply. Entries not yet on disk are included only if ``allow_unstable`` is set."""
         if not self.has_next_committed_entries(allow_unstable):
             return ()
         high = self.committed if allow_unstable else self._appliable(allow_unstable)
         return self.slice(self.applying + 1, high + 1, self.applying_size_max - self._applying_size)
 
     def has_next_committed_entries(self, allow_unstable: bool) -> bool:
-        """Return whether there are entries to apply. A pending snapshot must be applied first."""
+        """Return whether there are entries to apply. The result is False while a snapshot is waiting to be applied."""
         if self.applying >= self.committed or self._applying_paused or self.unstable.snapshot is not None:
             return False
         return allow_unstable or self.applying < self._appliable(allow_unstable)
 
     def accept_applying(self, index: int, size: int, allow_unstable: bool) -> None:
-        """Record that ``size`` bytes of entries, up to ``index``, were submitted for applying."""
+        """Record that the entries up to ``index``, totalling ``size`` bytes, were handed to the state machine."""
         if self.committed < index:
             raise fail(
                 self._logger,
@@ -142,7 +144,7 @@ class RaftLog:
             )
 
     def applied_to(self, index: int, size: int) -> None:
-        """Record that ``size`` bytes of entries, up to ``index``, have been applied."""
+        """Record that the state machine has applied the entries up to ``index``, totalling ``size`` bytes."""
         if self.committed < index or index < self.applied:
             raise fail(
                 self._logger,
@@ -195,7 +197,10 @@ class RaftLog:
         return self._storage.first_index() if snapshot is None else snapshot.index + 1
 
     def term(self, index: int) -> int:
-        """Return the term at ``index``, which may be ``first_index - 1``. Raises ``Compacted`` or ``Unavailable``."""
+        """Return the term of the entry at ``index``. Raises ``Compacted`` or ``Unavailable``.
+
+        The term of the last compacted entry, at ``first_index - 1``, is still available.
+        """
         if index == self.last_index:
             return self.last_term
         if index > self.last_index:
@@ -277,7 +282,10 @@ def find_conflict_by_term(log: RaftLog, index: int, term: int) -> tuple[int, int
 
 
 def scan(log: RaftLog, low: int, high: int, size_max: int, found: Callable[[Entry], bool]) -> bool:
-    """Return whether any entry from ``low`` to ``high - 1`` satisfies ``found``, reading in pages of ``size_max``."""
+    """Return whether the predicate ``found`` is true for any entry from ``low`` to ``high - 1``.
+
+    The entries are read in batches of at most ``size_max`` bytes.
+    """
     while low < high:
         page = log.slice(low, high, size_max)
         if not page:
@@ -289,7 +297,7 @@ def scan(log: RaftLog, low: int, high: int, size_max: int, found: Callable[[Entr
 
 
 def _find_conflict(log: RaftLog, logger: Logger, entries: tuple[Entry, ...]) -> int:
-    """Return the index of the first entry in ``entries`` that the log lacks, or 0 if it lacks none."""
+    """Find the first entry in ``entries`` that is missing from the log. Return its index, or 0 if none is missing."""
     for entry in entries:
         if not log.matches(entry.term, entry.index):
             if entry.index <= log.last_index:

@@ -1,7 +1,7 @@
 """The logging interface of the Raft core.
 
-Levels are integers, so a disabled message costs one comparison and is never formatted. Nothing is logged on the normal
-message path.
+Log levels are integers, so a message at a disabled level costs only one comparison and is never formatted. Nothing is
+logged during normal replication.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""Creates a Raft node's state, and dispatches messages to their handlers (paper figure 2, "rules for servers").
+"""Creates the state of a Raft node, and dispatches messages to their handlers.
 
-A message's term is checked first, in the same way for every role (paper 5.1). A table per role then maps the message
-type to its handler. Types without a handler are ignored.
+This implements the "rules for servers" in figure 2 of the Raft paper.
+
+A message's term is checked first, in the same way for every role (paper 5.1). The handler is then looked up by the
+node's role and the message's type. Types without a handler are ignored.
 """
 
 from __future__ import annotations
@@ -111,7 +113,10 @@ def step(r: RaftState, m: Message) -> None:
 
 
 def storage_appended(r: RaftState, term: int, log_term: int, index: int, snapshot: Snapshot | None) -> None:
-    """Record that the writes submitted in ``term`` are durable: the log up to ``index``, and ``snapshot``."""
+    """Record that a write has reached the disk.
+
+    The write was submitted in ``term``. It covers the log up to ``index``, and ``snapshot`` if that is not None.
+    """
     if index:
         if 0 < term < r.term:
             # A pending write from a later term may replace these entries. They must stay unstable until it completes,
@@ -133,7 +138,10 @@ def storage_appended(r: RaftState, term: int, log_term: int, index: int, snapsho
 
 
 def storage_applied(r: RaftState, index: int, count: int, size: int) -> None:
-    """Record that ``count`` entries of ``size`` bytes, ending at ``index``, have been applied."""
+    """Record that the entries up to ``index`` have been applied.
+
+    ``count`` is the number of newly applied entries, and ``size`` is their total size in bytes.
+    """
     applied_to(r, index, size)
     if r.uncommitted_size:
         count_applied(r, size - count * ENTRY_OVERHEAD_BYTES)
@@ -142,7 +150,7 @@ def storage_applied(r: RaftState, index: int, count: int, size: int) -> None:
 def _judge_term(r: RaftState, m: Message) -> bool:
     """Compare a message's term with this node's. Return True if the message needs no more handling.
 
-    The node adopts a later term, and rejects a message from an earlier one.
+    If the message has a later term, the node normally moves to that term. If it has an earlier term, it is rejected.
     """
     if m.term < r.term:
         _refuse_past(r, m)

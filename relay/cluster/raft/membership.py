@@ -58,7 +58,11 @@ def restore_configuration(r: RaftState, state: ConfState) -> None:
 
 
 def switch_to(r: RaftState, configuration: Configuration, progress: Members) -> ConfState:
-    """Install a configuration. A leader may then step down, commit under the new quorum or probe new members."""
+    """Install a configuration, and react to it if this node is the leader.
+
+    A leader that was removed may step down. Otherwise it commits any entries that the new quorum already has, and
+    starts replicating to new members.
+    """
     state = r.install(configuration, progress)
     say(r.logger, INFO, "%x switched to configuration %s", r.id, configuration)
     if r.role != LEADER:
@@ -85,7 +89,7 @@ def switch_to(r: RaftState, configuration: Configuration, progress: Members) -> 
 def applied_to(r: RaftState, index: int, size: int) -> None:
     """Record that the entries up to ``index`` have been applied.
 
-    If the configuration is joint and has ``auto_leave`` set, the leader then proposes to leave it.
+    If this node leads a joint configuration that has ``auto_leave`` set, it then proposes to end joint consensus.
     """
     log = r.log
     log.applied_to(max(index, log.applied), size)

@@ -19,25 +19,34 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """This node's ID. It must not be 0, and must not be reused after the disk is wiped."""
     storage: Storage
     random_below: Callable[[int], int]
-    """Returns a uniform integer in [0, n), to randomize elections (paper 5.2). Injected so that runs are repeatable."""
+    """A function that returns a uniformly random integer in [0, n), used to randomize election timeouts (paper 5.2).
+
+    The caller supplies it so that tests can repeat a run exactly.
+    """
     election_tick: int = 10
     """A follower campaigns after ``election_tick`` to ``2 * election_tick - 1`` ticks without a leader."""
     heartbeat_tick: int = 1
     """The interval between heartbeats. It must be less than ``election_tick``."""
     applied: int = 0
-    """The index up to which the state machine is already applied at a restart."""
+    """After a restart, the index of the last entry that the state machine has already applied."""
     async_storage_writes: bool = False
-    """Request storage work through MsgStorageAppend and MsgStorageApply, instead of using ``advance``."""
+    """Whether storage work is requested with MsgStorageAppend and MsgStorageApply, so that ``advance`` is not used."""
     message_size_max: int = 256 * 1024
     """The size limit of one append. 0 means one entry per append."""
     committed_size_max: int = 0
-    """The size limit of entries submitted but not yet applied. 0 means ``message_size_max``."""
+    """The maximum total size of the entries that were handed to the state machine but are not applied yet.
+
+    If this is 0, ``message_size_max`` is used.
+    """
     uncommitted_size_max: int = 0
-    """The uncommitted payload size above which a leader drops proposals. 0 means no limit, as in paper 5.3."""
+    """A leader drops proposals if the payloads of its uncommitted entries would exceed this size. 0 means no limit."""
     inflight_max: int = 256
     """The maximum number of unacknowledged appends per node."""
     inflight_size_max: int = 0
-    """The maximum unacknowledged payload per node: at least ``message_size_max``, or 0 for no limit."""
+    """The maximum total payload size of the unacknowledged appends per node.
+
+    It must be at least ``message_size_max``, or 0 for no limit.
+    """
     waiting_reads_max: int = 10_000
     """The maximum number of reads that wait for heartbeat responses. Further reads are dropped.
 
@@ -46,17 +55,23 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     check_quorum: bool = False
     """Whether to check that a leader is still in contact with a quorum (thesis 6.2, 4.2.3).
 
-    A leader steps down after ``election_tick`` ticks without an active quorum. Nodes that have an active leader ignore
-    vote requests.
+    If this is set, a leader steps down when it has not heard from a quorum for ``election_tick`` ticks. In addition, a
+    node that has recently heard from its leader ignores vote requests.
     """
     pre_vote: bool = False
     """Run a pre-vote before campaigning, so that a node that was partitioned cannot depose the leader (thesis 9.6)."""
     read_only: int = READ_ONLY_SAFE
-    """READ_ONLY_SAFE or READ_ONLY_LEASE_BASED; the second needs ``check_quorum`` and clocks that do not drift."""
+    """How reads are confirmed: READ_ONLY_SAFE or READ_ONLY_LEASE_BASED.
+
+    Lease-based reads require ``check_quorum``, and clocks that do not drift.
+    """
     disable_proposal_forwarding: bool = False
     """Make followers drop proposals instead of forwarding them to the leader."""
     disable_conf_change_validation: bool = False
-    """Allow membership changes that do not fit the current configuration. The application must then order them."""
+    """Do not check proposed membership changes against the current configuration.
+
+    The application is then responsible for proposing them in a valid order.
+    """
     step_down_on_removal: bool = False
     """Make a leader step down as soon as it applies its own removal or demotion (thesis 4.2.2)."""
     logger: Logger = SilentLogger()

@@ -1,4 +1,4 @@
-"""Validates and appends proposals on the Raft leader (paper 5.3; thesis 4.1 for membership changes)."""
+"""Validates and appends proposals on the Raft leader (Raft paper, section 5.3; Raft thesis, section 4.1)."""
 
 from __future__ import annotations
 
@@ -68,7 +68,8 @@ def _with_changes_checked(r: RaftState, entries: tuple[Entry, ...]) -> tuple[Ent
 def _refusal(r: RaftState, leaves: bool) -> str:
     """Return the reason why a membership change cannot be accepted now, or '' if it can.
 
-    The check uses the last applied configuration, which may be out of date, so it may reject a valid change.
+    The check uses the last applied configuration. That configuration may be out of date, so a valid change is sometimes
+    rejected.
     """
     joint = bool(r.configuration.outgoing)
     if r.pending_conf_index > r.log.applied:

@@ -1,11 +1,14 @@
-"""Quorum arithmetic for votes and commit indexes, in simple and joint configurations (paper 5.3, 5.4; thesis 4.3).
+"""Computes the results of votes and the commit index (Raft paper, sections 5.3 and 5.4; Raft thesis, 4.3).
 
-A configuration is a set of voter IDs. A joint configuration needs a majority of both ``incoming`` (the new voters) and
-``outgoing`` (the old ones). An empty set wins every vote and has committed every index, so a simple configuration is a
-joint one with an empty ``outgoing``.
+A configuration is a set of voter IDs. During a membership change, a group may have a joint configuration with two
+halves: ``incoming`` (the new voters) and ``outgoing`` (the old voters). Every decision then needs a majority of each
+half.
 
-In these functions, ``acknowledged`` returns the index that a voter has acknowledged, or None if it is unknown.
-``votes`` maps each voter that has voted to True or False.
+By convention, an empty set of voters agrees to everything: it grants every vote and has acknowledged every index. An
+ordinary configuration can therefore be treated as a joint configuration whose ``outgoing`` half is empty.
+
+In these functions, the argument ``acknowledged`` is a function that returns the highest index that a voter has
+acknowledged, or None if that is unknown. ``votes`` maps each voter that has voted to True or False.
 """
 
 from __future__ import annotations
@@ -30,7 +33,10 @@ Acknowledged = Callable[[int], int | None]
 
 
 def committed_index(voters: Collection[int], acknowledged: Acknowledged) -> int:
-    """Return the greatest index that a majority of ``voters`` has acknowledged (paper 5.3). Unknown counts as 0."""
+    """Return the greatest index that a majority of ``voters`` has acknowledged (paper 5.3).
+
+    A voter whose index is unknown counts as having acknowledged index 0.
+    """
     if not voters:
         return EVERY_INDEX
     indexes = sorted(acknowledged(voter) or 0 for voter in voters)
@@ -61,7 +67,10 @@ def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> int:
 
 
 def joint_vote_result(incoming: Collection[int], outgoing: Collection[int], votes: Mapping[int, bool]) -> int:
-    """Return VOTE_WON if both halves are won, VOTE_LOST if either is lost, and otherwise VOTE_PENDING."""
+    """Return the result of a vote in a joint configuration.
+
+    It is VOTE_WON if the vote is won in both halves, VOTE_LOST if it is lost in either, and otherwise VOTE_PENDING.
+    """
     first = vote_result(incoming, votes)
     second = vote_result(outgoing, votes)
     if first == second:
@@ -87,7 +96,7 @@ def describe_index(index: int) -> str:
 
 
 def describe_acknowledged(voters: Collection[int], acknowledged: Acknowledged) -> str:
-    """Format a bar chart of the voters' ranks by acknowledged index, with ``?`` for an unknown one."""
+    """Format a bar chart that ranks the voters by their acknowledged index. An unknown index is shown as ``?``."""
     if not voters:
         return "<empty majority quorum>"
     width = len(voters)

@@ -1,4 +1,7 @@
-"""The entry point of the Raft core: ``RawNode`` takes messages, ticks and proposals, and returns work as ``Ready``.
+"""The entry point of the Raft core.
+
+The caller passes messages, ticks and proposals to a ``RawNode``. The node does no I/O itself. Instead it returns a
+``Ready`` object, which lists what the caller must write, send and apply.
 
 The caller's loop::
 
@@ -10,9 +13,9 @@ The caller's loop::
         apply ready.snapshot, then ready.committed_entries        membership changes by node.apply_conf_change
         node.advance()
 
-A leader may send MsgApp before its own write is durable (thesis 10.2.1), but acknowledgements and votes must wait. With
-``async_storage_writes``, the core itself delays the messages that must wait (see ``storage_messages``), and ``advance``
-is not used.
+A leader may send MsgApp before it has written the entries to its own disk (Raft thesis, section 10.2.1).
+Acknowledgements and votes, however, must not be sent until the write is durable. If ``async_storage_writes`` is set,
+the core holds these messages back itself, and the caller does not call ``advance``. See ``storage_messages``.
 """
 
 from __future__ import annotations
@@ -68,7 +71,10 @@ class Ready(msgspec.Struct, gc=False):
     messages: list[Message]
     """The messages to send. If the transport can, it should deliver them to each recipient in order."""
     must_sync: bool = False
-    """An fsync is needed: entries, term or vote changed. A commit index alone need not be durable."""
+    """Whether the write must be synced to disk, because the entries, the term or the vote changed.
+
+    A change to the commit index alone does not need a sync.
+    """
     entries: tuple[Entry, ...] = ()
     """The entries to write, replacing any that they overlap, before ``messages`` are sent."""
     hard_state: HardState | None = None
@@ -76,11 +82,14 @@ class Ready(msgspec.Struct, gc=False):
     committed_entries: tuple[Entry, ...] = ()
     """The entries to apply, in order. Any that are also in ``entries`` must be written first."""
     snapshot: Snapshot | None = None
-    """A snapshot that replaces the storage and the state machine, before ``entries`` are appended."""
+    """A snapshot that replaces the stored log and the state machine's contents.
+
+    Install it before appending ``entries``.
+    """
     soft_state: SoftState | None = None
-    """Leader and role, if they changed."""
+    """The current leader and this node's role, or None if neither has changed."""
     read_states: tuple[ReadState, ...] = ()
-    """The reads that may be served once their index is applied."""
+    """The confirmed reads. Each may be served once the state machine has applied the log up to the read's index."""
 
 
 class RawNode:
@@ -123,7 +132,7 @@ class RawNode:
             step(r, Message(MSG_PROP, from_=r.id, entries=entries))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2 | None) -> None:
-        """Propose a membership change. Pass None to leave a joint configuration.
+        """Propose a membership change. Pass None to end a joint configuration.
 
         If the leader refuses the change, it appends an empty entry instead.
         """
@@ -137,7 +146,8 @@ class RawNode:
     def step(self, message: Message) -> None:
         """Handle a message from another node or from a storage thread.
 
-        Raises :class:`CannotStepLocal`, :class:`PeerNotFound`, or :class:`ProposalDropped` for a forwarded proposal.
+        Raises :class:`CannotStepLocal` or :class:`PeerNotFound` if the message is not acceptable from its sender. If
+        the message is a forwarded proposal, this can also raise :class:`ProposalDropped`.
         """
         kind = message.type
         if _GUARDED[kind] and message.from_ not in LOCAL_TARGETS:
@@ -167,7 +177,10 @@ class RawNode:
         )
 
     def ready(self) -> Ready:
-        """Return the pending work. Call :meth:`advance` before the next call, unless writes are asynchronous."""
+        """Return the pending work.
+
+        Unless storage writes are asynchronous, call :meth:`advance` before you call this method again.
+        """
         if self._pending is not None:
             raise RaftInvariantError("two accepted Ready structs without call to Advance")
         r = self.raft
@@ -243,7 +256,11 @@ class RawNode:
         step(self.raft, Message(MSG_FORGET_LEADER))
 
     def read_index(self, request_ctx: bytes) -> None:
-        """Request the index for a linearizable read. A ReadState carries the result, unless the request is lost."""
+        """Request the log index at which a linearizable read may be served.
+
+        The result arrives in ``Ready.read_states``, identified by ``request_ctx``. If the request is lost, no result
+        arrives.
+        """
         step(self.raft, Message(MSG_READ_INDEX, entries=(Entry(data=request_ctx),)))
 
     def _write_by_messages(self, ready: Ready) -> None:

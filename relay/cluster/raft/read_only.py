@@ -1,11 +1,12 @@
-"""Tracks the ReadIndex requests that are waiting for a quorum to confirm the leader (thesis 6.4).
+"""Tracks the ReadIndex requests that are waiting for a quorum to confirm the leader (Raft thesis, section 6.4).
 
-The leader records its commit index, confirms by a round of heartbeats that it has not been deposed, and responds with
-that index.
+To serve a linearizable read, the leader records its commit index. It then sends a round of heartbeats to confirm that
+it is still the leader. When a quorum has responded, it answers the request with the recorded index.
 
-Reads are numbered from 1 in each term. A heartbeat carries the number of the last waiting read, and its response
-acknowledges all reads up to that number. The confirmed number is then computed like a commit index. Because the leader
-assigns the numbers, a late response cannot confirm a newer read, whatever contexts the clients chose.
+The leader numbers the reads from 1 in each term. The ``context`` field of a heartbeat carries the number of the last
+waiting read, and a response to that heartbeat acknowledges all reads up to that number. A read is confirmed once a
+quorum has acknowledged it. The leader uses its own numbers because the identifiers that clients choose might repeat. A
+late response could then be mistaken for the confirmation of a newer read.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class ReadOnly:
         return True
 
     def acknowledge(self, node: int, context: bytes) -> None:
-        """Record ``node``'s response to a heartbeat that carried ``context``. A stale one is ignored."""
+        """Record ``node``'s response to a heartbeat that carried ``context``. An outdated response is ignored."""
         if len(context) == _CONTEXT_BYTES:
             number = int.from_bytes(context, "little")
             if number > self._acknowledged.get(node, 0):
@@ -57,7 +58,7 @@ class ReadOnly:
         return [self._waiting.popleft() for _ in range(count)]
 
     def context(self) -> bytes:
-        """Return the context for the next heartbeat: the number of the last waiting read, or b''."""
+        """Return the context for the next heartbeat: the number of the last waiting read, or b'' if there is none."""
         if not self._waiting:
             return b""
         return (self._confirmed + len(self._waiting)).to_bytes(_CONTEXT_BYTES, "little")

@@ -1,4 +1,4 @@
-"""Serves linearizable reads on the Raft leader, without appending to the log (thesis 6.4)."""
+"""Serves linearizable reads on the Raft leader, without appending to the log (Raft thesis, section 6.4)."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from relay.cluster.raft.types import MSG_READ_INDEX_RESP, NONE, READ_ONLY_SAFE, 
 def handle_read_index(r: RaftState, m: Message) -> None:
     """Handle MsgReadIndex on the leader. The read waits until an entry of the current term is committed.
 
-    Until then, the commit index may be lower than what an earlier leader acknowledged (thesis 6.4, step 1). Even a
-    single voter must wait, because voters that have since been removed may have committed entries without its
-    knowledge.
+    Until then, this leader's commit index may be behind writes that an earlier leader has acknowledged (thesis 6.4,
+    step 1). The leader must wait even if it is the only voter. Other voters may have committed entries without its
+    knowledge before they were removed.
     """
     if committed_in_term(r):
         _confirm(r, m)
@@ -49,7 +49,10 @@ def respond(r: RaftState, request: Message, index: int) -> None:
 
 
 def _confirm(r: RaftState, m: Message) -> None:
-    """Confirm leadership with a quorum, unless this is the only voter or reads use the lease (thesis 6.4.1)."""
+    """Ask a quorum to confirm that this node still leads, so that the read can be answered.
+
+    The read is answered immediately if this node is the only voter, or if reads are lease-based (thesis 6.4.1).
+    """
     if r.is_singleton() or r.options.read_only != READ_ONLY_SAFE:
         respond(r, m, r.log.committed)
     elif r.read_only.add(m, r.log.committed):

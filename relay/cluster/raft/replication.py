@@ -1,6 +1,6 @@
 """Raft log replication: sends appends, snapshots and heartbeats, and advances the commit index.
 
-These functions run only on the leader (paper 5.3, 5.4.2, 7; thesis 10.2).
+These functions run only on the leader (Raft paper, sections 5.3, 5.4.2 and 7; Raft thesis, section 10.2).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from relay.cluster.raft.types import MSG_APP, MSG_APP_RESP, MSG_HEARTBEAT, MSG_S
 def append_entries(r: RaftState, entries: tuple[Entry, ...]) -> bool:
     """Append to the leader's own log. Return False, without appending, if too much payload is uncommitted.
 
-    The leader acknowledges its own entries with a message to itself once they are durable. It may send them to
-    followers before that (thesis 10.2.1).
+    Once the entries are on the leader's disk, the leader acknowledges them in a message to itself. It may send the
+    entries to its followers before they are on its disk (thesis 10.2.1).
     """
     log = r.log
     index = log.last_index
@@ -85,7 +85,7 @@ def broadcast_append(r: RaftState) -> None:
 
 
 def broadcast_heartbeat(r: RaftState) -> None:
-    """Send a heartbeat to every peer, with the number of the last waiting read."""
+    """Send a heartbeat to every peer, asking it to confirm all reads that are waiting."""
     context = r.read_only.context()
     committed = r.log.committed
     for node, pr in r.peers:
@@ -96,7 +96,10 @@ def broadcast_heartbeat(r: RaftState) -> None:
 
 
 def maybe_commit(r: RaftState) -> bool:
-    """Commit the entries that a quorum has, if the last one is from this term (paper 5.4.2, figure 8)."""
+    """Advance the commit index to the last entry that a quorum has stored.
+
+    This is done only if that entry is from the current term (paper 5.4.2, figure 8).
+    """
     index = r.quorum_match()
     log = r.log
     if index <= log.committed or log.term_or_zero(index) != r.term:
@@ -106,19 +109,20 @@ def maybe_commit(r: RaftState) -> bool:
 
 
 def committed_in_term(r: RaftState) -> bool:
-    """Return whether an entry of this term is committed, so that the commit index is current (thesis 6.4)."""
+    """Return whether an entry of this term is committed. Only then is the commit index up to date (thesis 6.4)."""
     return r.log.term_or_zero(r.log.committed) == r.term
 
 
 def count_applied(r: RaftState, size: int) -> None:
-    """Subtract ``size`` applied bytes from the uncommitted payload."""
+    """Reduce the count of uncommitted bytes by ``size``, after entries have been applied."""
     r.uncommitted_size = max(0, r.uncommitted_size - size)
 
 
 def _count_uncommitted(r: RaftState, entries: tuple[Entry, ...]) -> bool:
     """Add to the count of uncommitted bytes. Return False instead if that would exceed the limit.
 
-    An empty payload is always accepted, and so is any payload while nothing is uncommitted.
+    There are two exceptions to the limit. An empty payload is always accepted. If the count is currently zero, a
+    payload of any size is accepted.
     """
     size = payloads_size(entries)
     total = r.uncommitted_size + size

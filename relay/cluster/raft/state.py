@@ -9,7 +9,8 @@ The algorithm is written as functions over this state, in one module per concern
             ──▶ membership   configuration changes
             ──▶ reads        ReadIndex
 
-These functions never call out. Outgoing messages wait in ``messages`` and ``messages_after_append`` for the next Ready.
+These functions do no I/O and invoke no callbacks. They add outgoing messages to the lists ``messages`` and
+``messages_after_append``, from which ``RawNode.ready`` collects them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The storage interface of the Raft core, and an in-memory implementation.
 
-The core only reads. The caller writes the entries, hard state and snapshot from :class:`Ready` or MsgStorageAppend, and
-reports back only once they are durable. The core therefore reads the same data that a restart would.
+The core only reads from the storage. The caller writes the entries, snapshots and hard state (the term, vote and commit
+index) that it receives in a :class:`Ready` or a MsgStorageAppend. It reports a write to the core only once the write is
+durable. Whatever the core reads from the storage would therefore also survive a restart.
 """
 
 from __future__ import annotations
@@ -27,10 +28,13 @@ class Storage(Protocol):
         """
 
     def term(self, index: int) -> int:
-        """Return the term at an index from ``first_index - 1`` to ``last_index``. Raises like ``entries``."""
+        """Return the term of the entry at ``index``, which may range from ``first_index - 1`` to ``last_index``.
+
+        Raises :class:`Compacted` or :class:`Unavailable` for an index outside that range.
+        """
 
     def last_index(self) -> int:
-        """Return the index of the last entry, or of the snapshot if there is none."""
+        """Return the index of the last entry, or the snapshot's index if the log has no entries."""
 
     def first_index(self) -> int:
         """Return the index of the first available entry. Compaction may increase it at any time."""
@@ -38,8 +42,8 @@ class Storage(Protocol):
     def snapshot(self) -> Snapshot:
         """Return the latest snapshot, or raise :class:`SnapshotUnavailable` if it must be created first.
 
-        Its configuration must include every possible recipient, because a new member rejects a snapshot from before it
-        joined.
+        The snapshot's configuration must include every member to which it might be sent. A new member rejects a
+        snapshot that was taken before it joined.
         """
 
 
@@ -109,7 +113,10 @@ class MemoryStorage:
         self._term = snapshot.term
 
     def create_snapshot(self, index: int, conf_state: ConfState | None, data: bytes) -> Snapshot:
-        """Record ``data`` as the state after entry ``index``. A ``conf_state`` of None keeps the previous one."""
+        """Record ``data`` as the state after entry ``index``.
+
+        If ``conf_state`` is None, the configuration of the previous snapshot is kept.
+        """
         if index <= self._snapshot.index:
             raise SnapshotOutOfDate
         if index > self.last_index():
@@ -119,7 +126,7 @@ class MemoryStorage:
         return self._snapshot
 
     def compact(self, index: int) -> None:
-        """Drop the entries up to and including ``index``, which must be applied."""
+        """Drop the entries up to and including ``index``, which must already have been applied."""
         if index <= self._offset:
             raise Compacted
         if index > self.last_index():

@@ -5,14 +5,19 @@
     node ── MsgStorageAppend (entries, hard state, snapshot) ──▶ append thread ── after fsync ──▶ its ``responses``
     node ── MsgStorageApply (committed entries) ───────────────▶ apply thread ── when applied ──▶ its ``responses``
 
-Each thread must process its messages reliably and in order, but the two are independent. The responses include the
-messages to other nodes that had to wait for durability, and one to the node itself.
+Each thread must process all of its messages in order, but the two threads need not coordinate with each other. When a
+thread has finished with a message, it delivers the messages in that message's ``responses`` field. These include a
+completion report for this node, and any messages for other nodes that had to wait until the write was durable.
 
-**Why MsgStorageAppendResp carries the term and the log's last entry.** Three writes may be in flight: entries X from
-term 1, entries Y from term 2 that replace them, and X again from the first leader, re-elected in term 3. When the first
-write completes, both the storage and the unstable tail hold X, but the second write will still overwrite it with Y. A
-response therefore counts only if the term has not changed since its write was submitted. A new term causes a write of
-the hard state, and that response covers the whole tail at the time.
+**Why MsgStorageAppendResp carries the term and the log's last entry.** A completed write does not prove that its
+entries will stay on disk. Suppose that three writes are in flight. The first stores entries X from term 1. The second
+replaces them with entries Y from term 2. The third stores X again, because the first leader was re-elected in term 3.
+When the first write completes, the disk and the in-memory log both contain X. However, the second write is about to
+overwrite X with Y.
+
+The node therefore ignores a response if the term has changed since the write was submitted. This loses nothing, because
+every new term causes another write, which stores the term. The response to that write confirms all entries that were
+pending when it was submitted.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ def storage_append(
 ) -> Message | None:
     """Build the MsgStorageAppend for a Ready, or return None if none is needed.
 
-    The write has to be synced to disk only if the message carries responses.
+    The write has to be synced to disk only if the message's ``responses`` field is not empty.
     """
     waiting = tuple(r.messages_after_append)
     if not (entries or hard_state or snapshot or waiting):

@@ -1,15 +1,21 @@
 """Tracks each follower's replication progress and flow control on the Raft leader.
 
+The leader keeps each follower in one of three states, and changes the state as follows:
+
     from       to         when
     probe      replicate  an append was acknowledged
     replicate  probe      an append was rejected, or the transport reported a failure
     any        snapshot   the entry before the next append is compacted
-    snapshot   replicate  an acknowledgement reaches our log
+    snapshot   replicate  the follower acknowledged an index from which the leader's log can continue
     snapshot   probe      the application reported that the snapshot was delivered, or failed
 
-``probe`` sends one append per heartbeat to find where the logs diverge (paper 5.3, nextIndex). ``replicate`` pipelines
-appends (thesis 10.2.1), limited by :class:`Inflights`. ``snapshot`` waits for a snapshot transfer (paper 7). Only
-``match`` matters for safety; the rest is the leader's estimate.
+In the ``probe`` state, the leader sends one append per heartbeat to find the point at which the two logs diverge (Raft
+paper, section 5.3). In the ``replicate`` state, it sends appends without waiting for responses, up to the limits of
+:class:`Inflights` (Raft thesis, section 10.2.1). In the ``snapshot`` state, it waits for a snapshot transfer to finish
+(paper 7).
+
+Only one field affects Raft's safety: ``match``, the highest index that the follower is known to have. The other fields
+are the leader's estimates.
 """
 
 from __future__ import annotations
@@ -42,7 +48,10 @@ class Inflights:
         self.full = False
 
     def add(self, index: int, size: int) -> None:
-        """Record a sent message with last entry ``index`` and ``size`` payload bytes. Indexes must not decrease."""
+        """Record that a message was sent, with ``size`` bytes of payload and with entries up to ``index``.
+
+        ``index`` must not be lower than in the previous call.
+        """
         if self.full:
             raise RaftInvariantError("cannot add into a Full inflights")
         window = self._window
@@ -51,7 +60,7 @@ class Inflights:
         self.full = len(window) >= self._count_max or 0 < self._bytes_max <= self._bytes
 
     def free_le(self, index: int) -> None:
-        """Free the messages up to the acknowledged ``index``."""
+        """Remove the messages that an acknowledgement of ``index`` covers."""
         window = self._window
         if not window or index < window[0][0]:
             return
@@ -111,7 +120,7 @@ class Progress:
         self.is_learner = is_learner
 
     def clone(self) -> Progress:
-        """Return a copy for trying out a membership change. It shares the in-flight window."""
+        """Return a copy for trying out a membership change. The copy shares this object's ``Inflights``."""
         other = Progress(
             self.inflights, match=self.match, next=self.next, is_learner=self.is_learner, active=self.recent_active
         )
@@ -130,7 +139,10 @@ class Progress:
         self._enter(PROBE)
 
     def become_probe(self) -> None:
-        """Start probing for the last matching index, after the snapshot if one was being sent."""
+        """Start probing for the last index at which the logs match.
+
+        If a snapshot was being sent, probing starts after the snapshot's index.
+        """
         if self.state == SNAPSHOT:
             pending = self.pending_snapshot
             self._enter(PROBE)
@@ -146,7 +158,7 @@ class Progress:
         self.next = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
-        """Pause appends until the snapshot at ``index`` is acknowledged or reported."""
+        """Pause appends until the snapshot at ``index`` is acknowledged, or its transfer is reported as finished."""
         self._enter(SNAPSHOT)
         self.pending_snapshot = index
         self.next = index + 1
@@ -168,7 +180,7 @@ class Progress:
             raise RaftInvariantError(f"sending append in unhandled state {PROGRESS_NAMES[self.state]}")
 
     def can_bump_commit(self, index: int) -> bool:
-        """Return whether sending ``index`` as the commit index could advance the follower's own.
+        """Return whether sending ``index`` as the commit index could advance the follower's commit index.
 
         The follower can commit only the entries that have been sent to it.
         """
@@ -185,7 +197,10 @@ class Progress:
         return True
 
     def maybe_decrease_to(self, rejected: int, hint: int) -> bool:
-        """Move ``next`` back after the append at ``rejected`` failed. Return False if the rejection is stale."""
+        """Handle a rejected append by lowering ``next``. ``rejected`` is the index that preceded the append's entries.
+
+        Return False if the rejection is outdated.
+        """
         if self.state == REPLICATE:
             if rejected <= self.match:
                 return False

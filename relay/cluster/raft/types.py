@@ -3,7 +3,8 @@
 All types are frozen and all sequences are tuples, so a message can be shared between nodes in one process, delayed or
 delivered twice without being copied.
 
-Message types, by wire number, with the fields they use in addition to type, to, from and term:
+The table lists the message types by their number on the wire. Every message has a type, a recipient, a sender and a
+term; the table names the other fields that each type uses. Types marked "local" are used only within a node.
 
     0   MsgHup                local: start an election
     1   MsgBeat               local: the leader should send heartbeats
@@ -148,7 +149,10 @@ CONF_CHANGE_NAMES: Final = (
 )
 
 TRANSITION_AUTO: Final = 0
-"""Use a simple change for one step. For several, use joint consensus and leave it automatically."""
+"""Apply a change with one step directly.
+
+For a change with several steps, use joint consensus and end it automatically.
+"""
 TRANSITION_JOINT_IMPLICIT: Final = 1
 """Use joint consensus and leave it automatically."""
 TRANSITION_JOINT_EXPLICIT: Final = 2
@@ -174,7 +178,10 @@ Unsigned = Annotated[int, Meta(ge=0)]
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A log entry. Two logs that share a ``(term, index)`` are identical up to it (paper 5.3)."""
+    """A log entry.
+
+    If two logs contain an entry with the same term and index, they are identical up to that entry (paper 5.3).
+    """
 
     type: Unsigned = ENTRY_NORMAL
     term: Unsigned = 0
@@ -217,14 +224,17 @@ class SoftState(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReadState(msgspec.Struct, frozen=True, gc=False):
-    """The read named ``request_ctx`` may be served once the applied index has reached ``index``."""
+    """A confirmed read, identified by ``request_ctx``. It may be served once the log is applied up to ``index``."""
 
     index: int
     request_ctx: bytes
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A Raft message. The module docstring lists the fields of each type. The first seven are passed by position."""
+    """A Raft message. The module docstring lists the fields of each type.
+
+    Callers pass the first seven fields as positional arguments.
+    """
 
     type: Unsigned
     to: Unsigned = NONE
@@ -245,7 +255,10 @@ class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
 
 class ConfChangeSingle(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """One step of a membership change: add, remove, update or add as learner. A ``node_id`` of 0 is skipped."""
+    """One step of a membership change: add, remove, update or add as learner.
+
+    A step whose ``node_id`` is 0 has no effect.
+    """
 
     type: Unsigned = ADD_NODE
     node_id: Unsigned = NONE
@@ -260,7 +273,10 @@ class ConfChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class ConfChangeV2(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A membership change of any number of steps. With no steps and TRANSITION_AUTO, it ends joint consensus."""
+    """A membership change of any number of steps.
+
+    A change that has no steps and uses TRANSITION_AUTO ends joint consensus.
+    """
 
     transition: Unsigned = TRANSITION_AUTO
     changes: tuple[ConfChangeSingle, ...] = ()
@@ -280,14 +296,20 @@ def leaves_joint(change: ConfChangeV2) -> bool:
 
 
 def enters_joint(change: ConfChangeV2) -> tuple[bool, bool]:
-    """Return ``(joint, auto_leave)``: whether the change uses joint consensus, and leaves it automatically."""
+    """Return the flags ``(joint, auto_leave)`` for a membership change.
+
+    ``joint`` is true if the change uses joint consensus. ``auto_leave`` is true if joint consensus ends automatically.
+    """
     if change.transition == TRANSITION_AUTO and len(change.changes) <= 1:
         return False, False
     return True, change.transition != TRANSITION_JOINT_EXPLICIT
 
 
 def entries_size(entries: tuple[Entry, ...]) -> int:
-    """Return the size of ``entries`` as counted by the limits on messages and on applying."""
+    """Return the size of ``entries``, including a fixed overhead per entry.
+
+    This size is used to limit messages, and the batches that are handed to the state machine.
+    """
     total = ENTRY_OVERHEAD_BYTES * len(entries)
     for entry in entries:
         total += len(entry.data)

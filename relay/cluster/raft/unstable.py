@@ -7,8 +7,9 @@
                  offset        offset_in_progress
                    being written   not yet submitted
 
-If ``offset`` is below the end of the storage, the write replaces the stored entries from there on. A snapshot received
-from the leader also waits here, ahead of the entries.
+``offset`` is the index of the first entry that is held here. If the storage already has entries at or after that index,
+they are outdated and the pending write will replace them. A snapshot from the leader is also held here until it has
+been written. It precedes the entries.
 """
 
 from __future__ import annotations
@@ -95,14 +96,14 @@ class Unstable:
             self.snapshot_in_progress = False
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Reset the log to start after ``snapshot``."""
+        """Discard all entries, and hold ``snapshot`` as the new start of the log."""
         self.entries = []
         self.offset = self.offset_in_progress = snapshot.index + 1
         self.snapshot = snapshot
         self.snapshot_in_progress = False
 
     def truncate_and_append(self, entries: tuple[Entry, ...]) -> None:
-        """Append ``entries``, replacing any existing ones from their first index on (paper 5.3)."""
+        """Append ``entries``, after discarding any existing entries at the same or higher indexes (paper 5.3)."""
         first = entries[0].index
         if first == self.offset + len(self.entries):
             self.entries.extend(entries)
