@@ -1,4 +1,6 @@
-"""Runs many Raft groups on one node, sharing one clock, one write-ahead log and one set of links.
+"""Runs many Raft groups on one node.
+
+The groups share one clock, one write-ahead log and one set of connections ("links") to the other nodes.
 
     propose ─▶ requests ─▶ replica ─▶ batching ─┬─▶ log_queue ─▶ the write-ahead log
                   ▲           ▲                 └─▶ outbound ──▶ links

@@ -1,4 +1,4 @@
-"""Applies committed entries to the state machine, and passes the results to local proposers."""
+"""Applies committed entries to the state machine, and passes each result to the entry's proposer on this node."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Applier:
     def _apply_mixed(self, entries: tuple[Entry, ...]) -> None:
         """Apply a batch that includes empty entries or membership changes.
 
-        Each run of consecutive commands is passed to the state machine in one call.
+        Consecutive ordinary entries are still passed to the state machine in a single call.
         """
         results: list[object] = []
         run: list[Entry] = []

@@ -1,4 +1,8 @@
-"""Combines the work of all Raft groups into one log submission and a few frames per peer, once per reactor iteration.
+"""Batches the I/O of all Raft groups on a node.
+
+A replica, the local member of a Raft group, calls ``mark`` when it has work to do. At the end of the reactor iteration,
+all marked replicas run. Their log writes are then submitted together, and their messages are combined into a few frames
+for each peer node.
 
 ::
 
@@ -29,14 +33,17 @@ from relay.interfaces import IRaftTransport
 log = Logger(namespace="relay.cluster.turn")
 
 ROUNDS_MAX: Final = 10_000
-"""The limit on rounds per iteration. Reaching it means that a bug makes groups wake each other forever."""
+"""The maximum number of times that the marked replicas are run in one reactor iteration.
+
+The limit is reached only if a bug makes replicas keep marking each other.
+"""
 
 
 class ReadyBatcher:
     """Runs the replicas that are marked as having pending work, and flushes their output.
 
-    It implements ``ReplicaHost`` and ``SnapshotHost``. It does no more work after ``fail`` is called or ``closed`` is
-    set.
+    It implements ``ReplicaHost`` and ``SnapshotHost``. It stops running replicas once ``fail`` has been called or the
+    ``closed`` attribute is true.
     """
 
     def __init__(
@@ -148,7 +155,7 @@ class ReadyBatcher:
             self.fail(error)
 
     def tell(self) -> None:
-        """Call the callbacks of finished requests. An exception in one does not affect the others."""
+        """Call the callbacks of finished requests. If a callback raises, the remaining callbacks still run."""
         finished = self.outcomes[:]
         self.outcomes.clear()
         for done, result, error in finished:

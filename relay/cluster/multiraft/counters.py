@@ -13,12 +13,14 @@ class Counters:
 
     def __init__(self) -> None:
         self.elections = 0
-        """The terms in which this node requested votes. Failed pre-votes do not count."""
+        """The number of terms in which this node requested votes. Failed pre-votes do not count."""
         self.leader_changes = 0
-        """The number of times a leader became known, even if it was the same node again."""
+        """The number of times that this node learned of a leader. The re-election of the same leader also counts."""
         self.snapshots_taken = 0
-        """The number of snapshots that were written completely. ``snapshots_untaken`` counts the failed attempts. Sent
-        and received snapshots have the same pair of counters.
+        """The number of snapshots that were written completely.
+
+        ``snapshots_untaken`` counts the failed attempts. In the same way, ``snapshots_sent`` and ``snapshots_received``
+        count successful transfers, while ``snapshots_unsent`` and ``snapshots_unreceived`` count failed ones.
         """
         self.snapshots_sent = 0
         self.snapshots_received = 0

@@ -4,11 +4,12 @@
 
     node lost ─▶ forget the leader ─random delay─▶ campaign (pre-vote) ─▶ a few retries while there is no leader
 
-The random delay avoids split votes. The retries cover followers that refuse because they have not noticed the failure
-yet. A retry never interrupts an election that is only waiting for votes to be written to disk, because on a busy node
-each attempt would then cancel the previous one.
+The random delay keeps the followers from campaigning at the same moment and splitting the vote. Retries are needed
+because a follower refuses to vote until it has noticed the failure too. A retry never interrupts an election that is
+only waiting for votes to be written to disk. On a busy node, each attempt would otherwise cancel the previous attempt.
 
-This happens at most once per election timeout for each node, however often its link breaks.
+The loss of a given node triggers this procedure at most once per election timeout, even if the connection to that node
+breaks repeatedly.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ class GroupStatus:
 class RaftGroup:
     """Implements :class:`relay.interfaces.IRaftGroup` on the local replica.
 
-    Requests report their outcome through ``done(result, error)``, at the end of a reactor iteration.
+    Each request takes a callback, which is called as ``done(result, error)`` at the end of a reactor iteration.
     """
 
     __slots__ = ("_replica", "_snapshots", "node", "number")
@@ -88,12 +88,16 @@ class RaftGroup:
 
     @property
     def forked(self) -> bool:
-        """Whether this replica has committed entries that differ from the leader's, and so accepts no more."""
+        """Whether this replica's committed entries differ from the leader's. If so, it accepts no further entries."""
         return self._replica.forked
 
     @property
     def log_allowance_bytes(self) -> int:
-        """The size of the log that this group keeps for members that fall behind: two snapshot intervals."""
+        """The amount of log, in bytes, that this group retains so that lagging members can catch up.
+
+        It is twice the amount by which the log grows between snapshots, or 0 if the state machine is not stored in a
+        file.
+        """
         return 2 * self._snapshots.taking.interval_bytes()
 
     def propose(self, data: bytes, done: Done) -> None:
@@ -190,7 +194,7 @@ class RaftGroup:
             self._change(ConfChange(ADD_LEARNER_NODE, node), done)
 
     def promote(self, node: int, done: Done) -> None:
-        """Promote a learner that has caught up to a voter."""
+        """Make a learner a voter. The learner must have caught up with the leader's log."""
         replica = self._replica
         raft = replica.raw.raft
         pr = raft.progress.get(node)
@@ -253,7 +257,7 @@ class RaftGroup:
         replica.host.mark(replica)
 
     def _best_successor(self) -> int:
-        """Return the reachable voter with the longest matching log, or 0."""
+        """Return the reachable voter that has replicated the most of this node's log, or 0 if no voter is reachable."""
         raft = self._replica.raw.raft
         linked = self._replica.host.out.linked_to
         voters = raft.configuration.incoming
@@ -266,7 +270,7 @@ class RaftGroup:
         self._complete(done, error)
 
     def _complete(self, done: Done, error: RelayError | None, result: Any = None) -> None:
-        """Queue an outcome for the end of this reactor iteration."""
+        """Arrange for ``done`` to be called with the outcome at the end of this reactor iteration."""
         replica = self._replica
         replica.host.outcomes.append((done, result, error))
         replica.host.mark(replica)

@@ -1,4 +1,7 @@
-"""Validates incoming Raft frames and dispatches them to their groups. An invalid frame ends the link."""
+"""Validates the Raft frames that arrive from other nodes, and dispatches them to their Raft groups.
+
+If a frame is invalid, the connection on which it arrived is closed.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +25,15 @@ from relay.cluster.raft.types import (
 from relay.errors import RemoteProtocolError
 
 NOT_IN_RAFT_FRAMES: Final = LOCAL_MESSAGES | {MSG_FORGET_LEADER, MSG_HEARTBEAT, MSG_HEARTBEAT_RESP, MSG_PROP, MSG_SNAP}
-"""Message types that have frame kinds of their own, or never cross the network."""
+"""The message types that are not allowed in a general-purpose ``RAFT`` frame.
+
+Each of them either has a dedicated kind of frame, or is never sent over the network.
+"""
 SENT_FOR_OTHERS: Final = (MSG_TRANSFER_LEADER, MSG_READ_INDEX)
 """The message types whose ``from_`` field may differ from the node that sent them.
 
-In a leadership transfer, the field names the next leader. In a read request, it names the node that made the request,
-which a former leader may forward to the new leader.
+In a leadership transfer, the field names the next leader. In a read request, it names the node that first made the
+request. The request may have been forwarded since, for example by a former leader.
 """
 READS: Final = (MSG_READ_INDEX, MSG_READ_INDEX_RESP)
 
@@ -37,8 +43,8 @@ class FrameDispatcher:
 
     Attributes:
         unknown: The number of messages dropped because their group does not exist here.
-        said: Receives broadcasts that belong to no group. It may raise ``RemoteProtocolError``.
-        on_clock: Receives a node's ID and the Unix time in milliseconds that its clock showed.
+        said: The handler for broadcasts that do not belong to any Raft group. It may raise ``RemoteProtocolError``.
+        on_clock: Called with a node's ID and the reading of that node's clock, as Unix time in milliseconds.
     """
 
     __slots__ = ("_host", "_receive", "_replicas", "_snapshots", "on_clock", "said", "unknown")

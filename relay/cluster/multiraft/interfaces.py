@@ -1,7 +1,8 @@
 """The storage interfaces that Raft groups depend on: the write-ahead log and the snapshot store.
 
-``relay.store`` implements them, and the simulator may substitute its own. ``relay.store`` and ``relay.cluster`` are in
-the same layer and do not import each other, so the node's set-up code passes them in as :class:`RaftStores`.
+``relay.store`` implements them, and the simulator may substitute its own. The packages ``relay.store`` and
+``relay.cluster`` are not allowed to import each other. The code that starts the node therefore passes the
+implementations to the Raft groups in a :class:`RaftStores` object.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ class GroupStorage(Storage, Protocol):
     """The durable part of one group's log, implemented by ``relay.store.wal.raft_storage.GroupLog``."""
 
     known_snapshot: Snapshot
-    """Index, term and configuration of the newest snapshot that the log knows of."""
+    """The index, term and configuration of the newest snapshot that is recorded in the log."""
 
 
 class RaftLogStore(Protocol):
@@ -27,7 +28,7 @@ class RaftLogStore(Protocol):
 
     @property
     def disk_full(self) -> str | None:
-        """The reason for rejecting entries while the disk is full, or None."""
+        """An error message if the log is rejecting entries because the disk is full, and otherwise None."""
 
     def group(self, group: int) -> GroupStorage:
         """Return the storage of a group. Raises LimitExceeded."""
@@ -62,7 +63,7 @@ class SnapshotWriter(Protocol):
         """Add a chunk. Raises Full."""
 
     def commit(self) -> SnapshotInfo:
-        """Make the snapshot durable, and delete all but the group's two newest."""
+        """Make the snapshot durable, and delete the group's older snapshots so that only the two newest remain."""
 
     def abort(self) -> None:
         """Discard the partial snapshot."""
@@ -84,7 +85,7 @@ class Snapshots(Protocol):
         """Return the snapshots of a group, newest first."""
 
     def newest(self, group: int) -> tuple[SnapshotInfo | None, Sequence[Exception]]:
-        """Return the newest intact snapshot, and the errors found in newer ones."""
+        """Return the newest intact snapshot, together with an error for each newer snapshot that is damaged."""
 
     def create(self, group: int, index: int, term: int, conf_state: ConfState) -> SnapshotWriter:
         """Start writing a snapshot."""
@@ -117,7 +118,7 @@ class RaftStores:
     background: Background
 
     def find(self, group: int, index: int, term: int) -> Any:
-        """Return the identity of a stored snapshot. Raises FileNotFoundError."""
+        """Return the handle with which ``Snapshots.read`` can open a stored snapshot. Raises FileNotFoundError."""
         for identity in self.snapshots.kept(group):
             if (identity.position, identity.term) == (index, term):
                 return identity

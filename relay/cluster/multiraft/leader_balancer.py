@@ -1,9 +1,9 @@
 """Balances Raft leadership across nodes, and transfers it away before shutdown or when the disk is full.
 
 A node's fair share is the number of groups divided by the number of reachable nodes, rounded up. At each check, a node
-that leads more than its share hands some groups over. It chooses voters that are fully caught up and lead fewer groups
-than their share. If a voter was given a group earlier but did not remain its leader, it is tried last, because its disk
-may be full.
+that leads more than its share hands some groups over. It gives them to voters that have replicated the whole log and
+that lead fewer groups than their share. If a voter received a group earlier but did not remain its leader, that voter's
+disk may be full, so it is chosen last.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from relay.cluster.raft.types import LEADER, NONE
 from relay.errors import RelayError
 
 TRANSFERS_MAX: Final = 16
-"""The limit on transfers per check. Each causes an election, and none is urgent."""
+"""The maximum number of leadership transfers per check. It is limited because each transfer causes an election."""
 
 
 class LeaderBalancer:
@@ -37,8 +37,7 @@ class LeaderBalancer:
         self.handed_over = 0
 
     def tick(self) -> None:
-        """Continue transferring leaderships if the node is shutting down. Otherwise, rebalance them if a check is due.
-        """
+        """Rebalance leadership if a check is due. During shutdown, continue to hand over all groups instead."""
         if self._retired is not None:
             self._retire_some()
         elif len(self._groups) > 1 and self._host.ticks % self._host.options.spread_ticks == 0:

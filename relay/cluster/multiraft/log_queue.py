@@ -1,13 +1,14 @@
 """Batches the log writes of all Raft groups into one ordered submission per reactor iteration.
 
-The Raft core assumes that its entries will be written. If the log is full and rejects a submission, the submission
-therefore stays queued. It is retried on every tick and whenever a write completes. Meanwhile ``blocked`` is set and the
-node appends no proposals. On a follower the queue is still bounded: the follower acknowledges nothing, so the leader
-stops sending once its in-flight window is full.
+The Raft core assumes that its entries will eventually be written, so a write can never be discarded. If the log is full
+and rejects a submission, the submission stays in the queue. It is retried on every tick and whenever another write
+completes. Meanwhile, ``blocked`` is true and the node does not append new proposals. The queue cannot grow without
+limit on a follower either. A blocked follower acknowledges nothing, so the leader soon reaches its limit on
+unacknowledged appends and stops sending.
 
-A write may carry Raft responses, which are sent once all earlier writes are durable. A write that changes only the
-commit index need not be durable, so it costs no fdatasync. Its responses are sent when the writes in flight finish, or
-immediately if there are none.
+A write may come with Raft responses, such as acknowledgements and votes. They are sent only after that write and all
+earlier writes are durable. The exception is a write that changes only the commit index. It does not have to be durable,
+so it is submitted without an fdatasync, and its responses wait only for the writes that are already in flight.
 """
 
 from __future__ import annotations
@@ -61,8 +62,8 @@ class LogQueue:
     def add(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:
         """Queue ``write``.
 
-        ``replica.appended`` is called once this write and all earlier ones are durable. It does not wait for writes
-        that were queued without ``must_sync``.
+        ``replica.appended`` is called once this write and all earlier writes are durable. Writes that were queued
+        without ``must_sync`` are not synced, and do not delay that call.
         """
         waiting = self._waiting
         submission = waiting[-1] if waiting else None

@@ -8,11 +8,13 @@
 
 Storage, the transport, the clock, threads and randomness are all injected, so the simulator runs this same code.
 
-**Ticks.** One timer ticks all groups, except those that are idle ("quiet").
+**Ticks.** Raft measures time in ticks. A single timer advances all groups by one tick at a time. A group that is idle
+stops receiving ticks and sending heartbeats until something wakes it. Such a group is called "quiet".
 
-**Liveness.** On every tick, each linked node is sent at least a keepalive. If a node is silent for an election timeout,
-its groups wake up, and those that it led hold an election (see ``fast_failover``). The same happens immediately when
-the transport reports it ``unreachable``.
+**Liveness.** Quiet groups cannot detect a dead leader, so liveness is tracked per node. On every tick, each connected
+node is sent a keepalive, unless it has just been sent another frame. If nothing arrives from a node for one election
+timeout, the groups of which it is a member wake up. The groups that it led also start an election (see
+``fast_failover``). If the transport reports that a node is unreachable, both steps are taken immediately.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ class MultiRaft:
 
     Args:
         on_fatal: Called when continuing could lose data. It must end the process, or the simulated node.
-        level: The cluster's feature level. By default, everything that this release supports is allowed.
+        level: The cluster's feature level, which restricts this node to the features that all nodes support. By
+            default, every feature of this release is allowed.
     """
 
     def __init__(
@@ -77,9 +80,9 @@ class MultiRaft:
     def add(self, number: int, machine: IStateMachine, *, voters: tuple[int, ...] = ()) -> RaftGroup:
         """Add a Raft group to this node.
 
-        The writes from :func:`relay.cluster.multiraft.startup.prepare` must already be durable. This blocks while it
-        reads a snapshot. ``voters`` are the configured voters, which are checked against the log. Raises Conflict or
-        ConfigError.
+        The writes from :func:`relay.cluster.multiraft.startup.prepare` must already be durable. This method blocks
+        while it reads the group's snapshot. ``voters`` lists the voters in the configuration file, which must agree
+        with the membership in the log. Raises Conflict or ConfigError.
         """
         if number in self.groups:
             raise Conflict(f"group {number} was already added")
@@ -99,11 +102,14 @@ class MultiRaft:
         self._timer = self._clock.callLater(self.options.tick_s, self._tick)
 
     def say(self, data: bytes) -> None:
-        """Broadcast ``data`` to all linked nodes, unreliably and outside any group."""
+        """Broadcast ``data`` to all connected nodes, independently of any Raft group. Delivery is not guaranteed."""
         self.turn.out.say(data)
 
     def hear(self, said: Callable[[bytes], object]) -> None:
-        """Register the handler for other nodes' broadcasts. It may raise ``RemoteProtocolError``."""
+        """Register the handler for the data that other nodes broadcast with ``say``.
+
+        The handler may raise ``RemoteProtocolError``.
+        """
         self.inbound.said = said
 
     def retire(self, done: Callable[[], object]) -> None:
@@ -159,7 +165,10 @@ class MultiRaft:
             turn.fail(error)
 
     def _free_log_space(self) -> None:
-        """Take snapshots of the groups that keep the oldest log segment from being deleted, to free disk space."""
+        """Free disk space by taking a snapshot of each group that still needs the oldest segment of the log.
+
+        The segment can be deleted once no group needs it.
+        """
         for number in self.turn.stores.log.holding_oldest():
             if number in self.snapshots:
                 self.snapshots[number].taking.take()
@@ -192,7 +201,7 @@ class MultiRaft:
         self._wake(node)
 
     def unlinked(self, node: int) -> None:
-        """Fail the forwarded proposals and snapshot transfers that used the lost link to ``node``."""
+        """Handle the loss of the connection to ``node``. The proposals and snapshot transfers that used it fail."""
         turn = self.turn
         turn.out.known(node).linked = False
         for number, replica in self.replicas.items():

@@ -1,4 +1,7 @@
-"""Timing profiles and limits for Raft groups. Durations are in ticks unless their name has a unit."""
+"""Timing profiles and limits for Raft groups.
+
+Durations are measured in ticks of ``tick_s`` seconds, unless the option's name contains another unit.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ class GroupOptions:
 
 
 def options_for(profile: str, **limits: int) -> GroupOptions:
-    """Return the options of the ``lan`` or ``wan`` profile, with ``limits`` overridden."""
+    """Return the options of the ``lan`` or ``wan`` profile. Keyword arguments override individual limits."""
     timing = PROFILES[profile]
     return GroupOptions(
         tick_s=timing["tick_s"],

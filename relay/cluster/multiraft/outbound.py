@@ -1,8 +1,9 @@
 """Batches the outgoing Raft messages of all groups into a few frames per peer node.
 
-Each flush sends up to three urgent frames: one of votes and acknowledgements, one of heartbeats, and one of heartbeat
-responses. These overtake queued appends and snapshots. The appends are packed into as few frames as ``frame_bytes_max``
-allows. They stay in order with each other, which is all that the Raft core needs.
+Each flush sends a node up to three high-priority frames. The first contains votes and acknowledgements, the second
+heartbeats, and the third heartbeat responses. These frames overtake any appends and snapshots that are still waiting to
+be sent. Appends are packed into as few frames as ``frame_bytes_max`` allows. The Raft core requires only that appends
+stay in order relative to each other, and they do.
 """
 
 from __future__ import annotations
@@ -50,12 +51,11 @@ class PeerBatch:
         self._appends: list[bytes] = []
         self._appends_bytes = 0
         self._appenders: dict[int, None] = {}  # groups with appends in this batch
-        # Maintained by PeerBatches and MultiRaft: the link is up; the tick of the last frame received; a frame was sent
-        # in this tick; nothing has arrived for an election timeout.
-        self.linked = False
-        self.heard = 0
-        self.said = False
-        self.silent = False
+        # PeerBatches and MultiRaft maintain the following attributes.
+        self.linked = False  # whether the link is up
+        self.heard = 0  # the tick at which the last frame was received
+        self.said = False  # whether a frame was sent in this tick
+        self.silent = False  # whether nothing has arrived for an election timeout
 
     def add(self, group: int, message: Message) -> None:
         """Add a message from the Raft core."""
@@ -77,7 +77,7 @@ class PeerBatch:
         self._beats.append(beat)
 
     def flush(self, transport: IRaftTransport, node: int, frame_bytes_max: int) -> list[int]:
-        """Send the batch, and return the groups whose appends the transport rejected."""
+        """Send the batch, and return the numbers of the groups whose appends could not be sent."""
         lost: list[int] = []
         send = transport.send
         if self._urgent:
@@ -136,7 +136,7 @@ class PeerBatches:
         return found
 
     def linked_to(self, node: int) -> bool:
-        """Return whether ``node`` is linked and not silent."""
+        """Return whether ``node`` is connected and has sent something within the last election timeout."""
         outbound = self.nodes.get(node)
         return outbound is not None and outbound.linked and not outbound.silent
 
@@ -153,7 +153,7 @@ class PeerBatches:
         return self._transport.send(node, BULK, encode_propose(frame))
 
     def send_placed(self, node: int, frame: ProposeResponse) -> None:
-        """Send the response to forwarded commands."""
+        """Tell ``node`` where its forwarded commands were appended to the log, or that they were rejected."""
         self._transport.send(node, URGENT, encode_placed(frame))
 
     def send_chunk(self, node: int, frame: SnapshotChunk) -> bool:
@@ -173,7 +173,7 @@ class PeerBatches:
         self._broadcast(encode_clock(now_ms))
 
     def say(self, data: bytes) -> None:
-        """Broadcast ``data`` to all linked nodes, outside any group."""
+        """Broadcast ``data`` to all connected nodes, independently of any Raft group."""
         self._broadcast(encode_said(data))
 
     def _broadcast(self, frame: bytes) -> None:
@@ -182,7 +182,10 @@ class PeerBatches:
                 self._transport.send(node, URGENT, frame)
 
     def flush(self) -> list[tuple[int, int]]:
-        """Send all batches, and return the ``(node, group)`` pairs whose appends were rejected."""
+        """Send all batches.
+
+        Return a ``(node, group)`` pair for each group whose appends to a node could not be sent.
+        """
         if not self._touched:
             return []
         touched, self._touched = self._touched, {}
@@ -192,7 +195,11 @@ class PeerBatches:
         return lost
 
     def live(self, ticks: int, silent_ticks: int) -> list[int]:
-        """Send keepalives, and return the nodes that have just become silent. Call this once per tick."""
+        """Send keepalives, and detect nodes that have stopped responding. Call this once per tick.
+
+        Return the nodes from which nothing has arrived for more than ``silent_ticks``. Each is returned only once,
+        until it is heard from again.
+        """
         silent = []
         for node, outbound in self.nodes.items():
             if outbound.linked:

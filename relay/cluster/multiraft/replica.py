@@ -7,12 +7,14 @@
                                    ├─▶ host.write      MsgStorageAppend, batched over all groups; then ``appended``
                                    └─▶ machine.apply   MsgStorageApply; completes proposals and reads
 
-User callbacks never run in the middle of this. Outcomes are collected and delivered after the work is done.
+Each input marks the replica as having work to do, and the node calls ``work`` at the end of the reactor iteration. The
+callbacks of proposals and reads never run during ``work``. Their outcomes are collected and delivered afterwards.
 
-**Quiet groups.** When a group has been idle for ``quiet_ticks`` and all linked members are caught up, the leader flags
-its last heartbeat and stops ticking. Followers that are also idle do the same. Any message, proposal or read wakes the
-group, as does a change in the link to a member. Node-level keepalives (see ``manager``) detect a dead leader in the
-meantime.
+**Quiet groups.** An idle group stops sending heartbeats, and is then called "quiet". This happens when the group has
+been idle for ``quiet_ticks`` and all connected members have the whole log. The leader sends a final heartbeat with a
+flag, and stops ticking. Each follower that receives this heartbeat stops ticking too, provided that it is idle. Any
+message, proposal or read wakes the group again. So does gaining or losing the connection to a member. While a group is
+quiet, the keepalives between nodes detect a dead leader (see ``manager``).
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ from relay.errors import Unavailable
 from relay.interfaces import IFileReplicaMachine, IStateMachine
 
 PADDING_MAX: Final = 10_000
-"""The most empty entries that ``pad_log`` appends at once."""
+"""The maximum number of empty entries that ``pad_log`` appends at once."""
 
 
 class ReplicaHost(Protocol):
@@ -101,12 +103,14 @@ class ReplicaHost(Protocol):
 class Replica:
     """The local member of one Raft group.
 
-    ``raw`` is the group's Raft core. Code that calls it must then call ``host.mark``, so that its output is processed.
+    The attribute ``raw`` is the group's Raft core, a ``RawNode``. After calling any of its methods, call ``host.mark``
+    so that the resulting messages and writes are processed.
 
     Attributes:
         filed: The state machine, if it is stored in a file.
-        forked: Whether a committed entry differs from the leader's. That happens only if a majority has forgotten it,
-            for example because a node was started from an old copy of its data directory.
+        forked: Whether an entry that is committed here differs from the leader's entry at the same index. This can
+            happen only if a majority has lost the entry, for example because a node was started from an old copy of its
+            data directory.
         copying_to: The nodes to which a snapshot is being sent.
     """
 
@@ -179,7 +183,7 @@ class Replica:
         self.host.mark(self)
 
     def receive_beat(self, node: int, beat: Heartbeat) -> None:
-        """Handle a heartbeat. If it is flagged as the last one because the group is idle, stop ticking."""
+        """Handle a heartbeat. Stop ticking if the leader has flagged it as the final heartbeat of an idle group."""
         raft = self.raw.raft
         if self.quiet:
             if beat.quiet and beat.term == raft.term and node == raft.lead:
@@ -234,7 +238,7 @@ class Replica:
             self.host.wake(self)
 
     def tick(self) -> None:
-        """Advance the Raft core by one tick and expire old requests. This is not called while quiet."""
+        """Advance the Raft core by one tick and expire old requests. This is not called while the group is quiet."""
         if self.raw.raft.role == LEADER and self._becomes_quiet():
             return
         self.raw.tick()
@@ -279,7 +283,7 @@ class Replica:
                 self._notice_leader()
 
     def appended(self, message: Message) -> None:
-        """Deliver the responses of a MsgStorageAppend whose write is now durable."""
+        """Handle the completed write of a MsgStorageAppend, by sending the responses that were waiting for it."""
         node = self.host.node
         for response in message.responses:
             if response.to != node:
@@ -292,7 +296,11 @@ class Replica:
         self.host.mark(self)
 
     def pad_log(self, index: int) -> None:
-        """If this node leads, append empty entries towards ``index``, so that a snapshot can replace a longer log."""
+        """If this node is the leader, extend the log with empty entries until it reaches ``index``.
+
+        A diverged replica can have a longer log than the leader, but the snapshot that replaces its log must have a
+        higher index. Each call appends at most ``PADDING_MAX`` entries.
+        """
         missing = min(index - self.raw.raft.log.last_index, PADDING_MAX)
         if missing > 0 and self.leads() and not self.host.blocked:
             self.wake()
@@ -307,7 +315,10 @@ class Replica:
     # --- internals ------------------------------------------------------------------------------------------------
 
     def _must_ignore(self, message: Message) -> bool:
-        """Return whether the Raft core must not see ``message``, because this replica or its sender is unsound."""
+        """Return whether to hide ``message`` from the Raft core.
+
+        Some messages must be hidden if this replica or the sender is damaged, or has diverged from the leader.
+        """
         raft = self.raw.raft
         if message.type == MSG_APP:
             if message.index <= raft.log.committed and message.term >= raft.term and self._conflicts(message):
@@ -426,7 +437,10 @@ class Replica:
         )
 
     def _becomes_quiet(self) -> bool:
-        """Go quiet if this leader has been idle long enough, and return whether it did."""
+        """Stop sending heartbeats if this leader's group has been idle for long enough.
+
+        Return whether they were stopped.
+        """
         if not self._settled():
             self._idle = 0
             return False

@@ -8,15 +8,20 @@ The states of a proposal::
                                 │
                                 └──link lost, new leader or timeout──▶ unknown
 
-The leader appends a command once, at one ``(index, term)``. If an entry of another term is applied at that index, the
-command was discarded (log matching, paper 5.3), so entries need no request ID. The same holds if an entry of a later
-term is applied before that index, because terms never decrease along the log. A placed proposal that times out has an
-unknown outcome, because a later leader may still commit it.
+A proposal is "placed" once its position in the log is known. The leader appends each command only once, at a particular
+index and term, so this position identifies the command and entries need no request ID. If the entry that is later
+applied at that index has the same term, the proposal succeeded. If it has a different term, the command was discarded
+(Raft paper, section 5.3). The command was also discarded if an entry of a later term is applied at a lower index,
+because terms never decrease along the log. If a placed proposal times out, its outcome is unknown, because a later
+leader may still commit it.
 
-Proposals stay queued, until they time out, while there is no leader or leadership is being transferred.
+While there is no leader, or while leadership is being transferred, proposals wait in the queue. They fail if this lasts
+longer than their timeout.
 
-Reads are batched, with one ReadIndex request in flight at a time. They complete when this node has applied the index in
-the response. The request's context includes the process's boot number, so responses from before a restart are ignored.
+Reads are batched. A ReadIndex request asks the leader for its commit index, and only one such request is in flight at a
+time. The reads are complete once this node has applied the log up to the index in the response. Each request includes a
+random number that identifies this run of the process (``boot``), so responses to requests from before a restart are
+ignored.
 """
 
 from __future__ import annotations
@@ -34,7 +39,7 @@ Outcome = tuple[Done, Any, RelayError | None]
 
 OVERWRITTEN: Final = "another leader's entry took its place"
 BOOTS_MAX: Final = 8
-"""The number of process lifetimes to remember per node, for deduplicating forwarded proposals."""
+"""How many runs of each node's process are remembered in order to detect duplicates of forwarded proposals."""
 
 
 class ProposalBlock:
@@ -56,7 +61,9 @@ class Proposals:
         outcomes: The list to which results are added, for delivery at the end of the reactor iteration.
 
     Attributes:
-        done, not_done, unknown: The number of proposals that ended with each outcome.
+        done: The number of proposals that succeeded.
+        not_done: The number of proposals that definitely failed.
+        unknown: The number of proposals whose outcome is unknown.
     """
 
     __slots__ = (
@@ -88,7 +95,7 @@ class Proposals:
         self.count += 1
 
     def take(self, bytes_max: int) -> tuple[list[bytes], list[Done]]:
-        """Remove and return the oldest queued proposals: at least one, and as many as fit in ``bytes_max``."""
+        """Remove and return as many of the oldest queued proposals as fit in ``bytes_max``, but at least one."""
         queued, dones = self.queued, self.queued_dones
         size = 0
         for at, data in enumerate(queued):
@@ -109,7 +116,7 @@ class Proposals:
         self._placed = deque(sorted((*blocks, block), key=lambda each: each.first))
 
     def forwarded(self, node: int, dones: Sequence[Done], tick: int) -> int:
-        """Record that proposals are being forwarded to ``node``, and return the number to send with them."""
+        """Record that proposals are being forwarded to ``node``. Return the sequence number of the first."""
         number = self._number + 1
         self._number += len(dones)
         self._forwarded[number] = (node, dones, tick)
@@ -138,7 +145,7 @@ class Proposals:
         self._outcomes.extend(zip(dones, repeat(None), repeat(error)))
 
     def applied(self, entries: Sequence[Entry], results: Sequence[object]) -> None:
-        """Complete the proposals whose outcome is known now that ``entries`` have been applied.
+        """Handle newly applied ``entries``, by completing the proposals whose outcome they decide.
 
         ``results`` has one item per entry.
         """
@@ -172,7 +179,10 @@ class Proposals:
             self.fail(blocks.popleft().dones, Unavailable(OVERWRITTEN))
 
     def skipped(self, index: int) -> None:
-        """Fail the proposals up to ``index`` with an unknown outcome, because a snapshot replaced their entries."""
+        """Handle a snapshot that has replaced the log up to ``index``.
+
+        The proposals in that part of the log fail with an unknown outcome.
+        """
         while self._placed and self._placed[0].first <= index:
             block = self._placed.popleft()
             count = min(len(block.dones), index - block.first + 1)
@@ -189,7 +199,7 @@ class Proposals:
     def led_by(self, leader: int) -> None:
         """Fail the proposals that were forwarded to an earlier leader.
 
-        That leader may have appended them without responding.
+        Their outcome is unknown, because that leader may have appended them without responding.
         """
         for number in [each for each, (to, _, _) in self._forwarded.items() if to != leader]:
             dones = self._forwarded.pop(number)[1]
@@ -243,7 +253,7 @@ class PendingReads:
         self.count += 1
 
     def ask(self, tick: int, again_ticks: int) -> bytes | None:
-        """Return the context for a new ReadIndex request.
+        """Start a ReadIndex request for the waiting reads, and return the bytes that identify it (its "context").
 
         Return None if no read is waiting, or if a request is already in flight. A request that has no response after
         ``again_ticks`` is repeated. The repeat also covers the reads that have arrived in the meantime.
@@ -328,7 +338,7 @@ class PendingConfChanges:
         self._transfers.append((until, node, done))
 
     def applied(self, entry: Entry, members: ConfState | None) -> None:
-        """Complete the changes whose outcome is known now that ``entry`` has been applied.
+        """Handle a newly applied ``entry``, by completing the membership changes whose outcome it decides.
 
         ``members`` is the new configuration, if it changed.
         """
@@ -341,7 +351,7 @@ class PendingConfChanges:
                 self._outcomes.append((done, None, Unavailable(OVERWRITTEN)))
 
     def skipped(self) -> None:
-        """Fail the pending changes with an unknown outcome, because a snapshot replaced entries."""
+        """Handle a snapshot that has replaced the log. The pending membership changes fail with an unknown outcome."""
         changes, self._changes = self._changes, []
         for _, _, done in changes:
             self._outcomes.append((done, None, Unavailable("replaced by a snapshot", outcome="unknown")))

@@ -1,10 +1,11 @@
 """Recovers a Raft group from its log and snapshots at start-up, and refuses to start if they are inconsistent.
 
-The action depends on the state of the log:
+The founders are the voters with which a group is first created. A "restore record" is a log record which states that
+the log starts at a given snapshot. The action at start-up depends on the state of the log:
 
     Empty, and this node is a founder
-        Bootstrap: write a restore record with the founders at index 1, term 1. It is identical on all founders.
-        A node that joins later starts from a snapshot, because nothing before index 1 can be sent.
+        Write a restore record at index 1, term 1, that lists the founders. All founders write the same record.
+        No entries lead up to this record, so a node that joins later must start from a snapshot.
     Empty otherwise
         Wait for a leader to send a snapshot.
     Starts at index 1
@@ -19,9 +20,12 @@ The action depends on the state of the log:
     Has a committed entry of another term at the snapshot's index
         Refuse, because the snapshot belongs to another log.
 
-The membership in the log overrides the configuration file, which only defines the founders and must agree with the log
-afterwards (:func:`audit`). A record in the group :data:`MARKER` ties the log to the data directory's identity. This
-detects a deleted or swapped log, since a node that has forgotten a vote must not vote again.
+The membership recorded in the log takes precedence over the configuration file. The file only defines the founders.
+After the first start, it must agree with the log, which :func:`audit` checks.
+
+A node that has lost its log has also forgotten its votes, and must not vote again under the same ID. To detect a
+deleted or swapped log, the log contains the ID of its data directory, in a record under the reserved group number
+:data:`MARKER`.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ from relay.interfaces import IStateMachine
 FOUNDING_INDEX: Final = 1
 FOUNDING_TERM: Final = 1
 MARKER: Final = 2**32 - 1
-"""A reserved group number, whose only record identifies the log's owner."""
+"""A reserved group number. Its only record identifies the node and the data directory to which the log belongs."""
 AUDIT_ENTRIES: Final = 1024
 """The number of entries read at a time when scanning for membership changes."""
 
@@ -68,11 +72,11 @@ class GroupStartState:
 
 
 def mark_log(stores: RaftStores, node: int, incarnation: int, *, used: bool) -> list[Any]:
-    """Return the write that records in the log which data directory it belongs to, if that write is needed.
+    """Return the write that records the data directory's ID in the log, unless the log already contains it.
 
     Args:
         incarnation: The directory's 128-bit ID.
-        used: Whether the directory is recorded as having had a log.
+        used: Whether this data directory is known to have contained a log before.
 
     Raises:
         ConfigError: The log belongs to another directory, or has been deleted.
@@ -148,7 +152,7 @@ def begin(stores: RaftStores, number: int, machine: IStateMachine) -> GroupStart
 
 
 def audit(number: int, log: GroupStorage, conf_state: ConfState, applied: int, *, file: Iterable[int]) -> None:
-    """Raise ConfigError unless the voters in the configuration ``file`` agree with the log.
+    """Raise ConfigError if the configured voters, given in ``file``, disagree with the membership in the log.
 
     The configured voters may match the restored snapshot, or the result of any later membership change. Uncommitted
     changes count too, because a node that was down does not know what the others decided in the meantime.

@@ -4,9 +4,12 @@
 
     machine.snapshot() ─chunk, on the reactor─▶ background writer ─▶ … ─▶ commit ─▶ log: record snapshot, compact
 
-The next chunk is generated only after the previous one is written, so the reactor is never blocked for long. The log is
-compacted up to the older of the two retained snapshots. The snapshot of a file-backed state machine is only a reference
-to its file, which is synced first.
+The state machine produces its snapshot in chunks, in the reactor thread. Each chunk is generated only after the
+previous chunk has been written, so the reactor is never blocked for long. Two snapshots are retained, and the log is
+compacted up to the older one.
+
+Some state machines keep their state in a file. Their groups are called "file-backed". For such a group, the file is
+synced to disk, and the snapshot contains only a reference to it.
 """
 
 from __future__ import annotations
@@ -24,9 +27,10 @@ from relay.cluster.raft.types import ConfState, HardState, Snapshot
 from relay.errors import RelayError, Unavailable
 
 LOG_SHARE: Final = 8
-"""A file-backed group takes a snapshot when its log has grown by the size of its file divided by this number.
+"""Determines how often a file-backed group takes a snapshot.
 
-The log then holds an eighth to a quarter of that size, from which a node that was down briefly can catch up.
+With a value of 8, it takes one whenever the log has grown by an eighth of the size of the state file. The log then
+stays between an eighth and a quarter of that size, so a node that was down briefly can catch up from it.
 """
 
 
@@ -42,7 +46,10 @@ class SnapshotHost(ReplicaHost, Protocol):
 
 
 class ReplicaStorage:
-    """The Raft core's ``Storage``: a group's log, with the configuration of the restored snapshot."""
+    """Implements the Raft core's ``Storage`` for one group.
+
+    The entries come from the group's log, and the initial configuration comes from its restored snapshot.
+    """
 
     __slots__ = ("_conf_state", "_log", "snapshot_source")
 
@@ -79,7 +86,7 @@ class ReplicaStorage:
 
 
 class SnapshotBuilder:
-    """Takes the snapshots of one group. ``available`` is the metadata of the newest complete one on disk."""
+    """Takes the snapshots of one group. ``available`` describes the newest complete snapshot on disk."""
 
     __slots__ = ("_filed", "_grown", "_host", "_replica", "_stores", "_taking", "available")
 
@@ -95,7 +102,7 @@ class SnapshotBuilder:
 
     @property
     def newest_index(self) -> int:
-        """The index of the newest snapshot here, or 0."""
+        """The index of this node's newest snapshot, or 0 if it has none."""
         return self.available.index if self.available is not None else 0
 
     def offer(self, snapshot: Snapshot) -> bool:
@@ -108,7 +115,7 @@ class SnapshotBuilder:
     def to_send(self) -> Snapshot:
         """Return the newest snapshot, to be sent to another member.
 
-        If its configuration lacks a current member, start taking a new snapshot and raise SnapshotUnavailable.
+        If a member has joined since that snapshot was taken, start taking a new snapshot and raise SnapshotUnavailable.
         """
         available = self.available
         members = self._replica.raw.raft.progress
@@ -123,15 +130,19 @@ class SnapshotBuilder:
     def log_grown(self) -> None:
         """Take a snapshot once the log has grown by ``snapshot_log_bytes``.
 
-        A large file-backed group waits longer, and especially while another member depends on the log to catch up.
-        Otherwise that member could need a new copy by the time it has received one.
+        A file-backed group with a large file takes snapshots less often (see ``LOG_SHARE``). It waits even longer while
+        a member is catching up from the log. Otherwise the log might be compacted while that member is receiving a copy
+        of the file, and the member would immediately need another copy.
         """
         self._grown += self._host.options.snapshot_log_bytes
         if self._filed is None or self._grown >= self.interval_bytes():
             self.take()
 
     def interval_bytes(self) -> int:
-        """Return the log growth that a file-backed group should allow between snapshots, or 0 for other groups."""
+        """Return how many bytes the log of a file-backed group may grow between snapshots.
+
+        For other groups, return 0.
+        """
         return 0 if self._filed is None else self._filed.size_bytes // (1 if self._is_needed() else LOG_SHARE)
 
     def _is_needed(self) -> bool:
@@ -141,7 +152,7 @@ class SnapshotBuilder:
         return any(pr.match < self.newest_index and self._host.out.linked_to(node) for node, pr in peers)
 
     def take(self, done: Done | None = None) -> None:
-        """Take a snapshot, or join the one in progress. ``done`` gets its index."""
+        """Take a snapshot, or wait for the one that is already in progress. ``done`` receives the snapshot's index."""
         if self._taking is not None:
             if done is not None:
                 self._taking.append(done)

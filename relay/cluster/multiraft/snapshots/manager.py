@@ -11,7 +11,7 @@ from relay.cluster.raft.types import Snapshot
 
 
 class GroupSnapshots:
-    """Holds a group's snapshot builder (``taking``), sender, receiver and rebuilder."""
+    """Holds the objects that take, send and receive one group's snapshots, and that rebuild a damaged replica."""
 
     __slots__ = ("rebuilding", "receiving", "sending", "taking")
 

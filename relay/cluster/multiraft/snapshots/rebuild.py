@@ -1,12 +1,13 @@
-"""Replaces the state of a damaged or diverged replica with a copy from a sound one.
+"""Replaces the state of a damaged or diverged replica with a copy from a healthy replica.
 
 ::
 
     the state machine reports damage ─▶ it applies nothing, and its node gives up the leadership
         ─▶ REBUILD to one voter after another ─▶ an ordinary snapshot transfer ─▶ applying resumes after the copy
 
-The replica keeps voting and appending meanwhile, because its log is intact. The exception is a log that conflicts with
-the leader's below the commit index (``Replica.forked``), which the snapshot must replace too.
+Usually only the state machine is damaged. The log is intact, so the replica continues to vote and to append entries
+while it waits for the copy. A replica has diverged if its committed entries differ from the leader's
+(``Replica.forked``). In that case it appends nothing, and the snapshot replaces its log as well.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from relay.cluster.raft.types import LEADER, MSG_SNAP, Message, Snapshot
 
 
 class Rebuilder:
-    """Requests copies for one group's replica, and serves the requests of the other replicas."""
+    """Requests a copy of the state if the local replica is damaged, and answers such requests from other replicas."""
 
     __slots__ = ("_attempts", "_host", "_receiver", "_replica", "_sender")
 
@@ -35,7 +36,10 @@ class Rebuilder:
         self._attempts = 0
 
     def poll(self) -> None:
-        """If the replica needs a copy, take the next step towards one. Call this once per election timeout."""
+        """If the replica needs a copy of the state, request one. If it is the leader, hand over the leadership first.
+
+        Call this once per election timeout.
+        """
         replica, host = self._replica, self._host
         if replica.filed is None or not (replica.filed.needed_index or replica.forked):
             self._attempts = 0
@@ -59,7 +63,10 @@ class Rebuilder:
             host.out.send_rebuild(node, RebuildRequest(replica.number, index, replica.forked))
 
     def requested(self, node: int, request: RebuildRequest) -> None:
-        """Send ``node`` a copy, if this replica is sound and recent enough. Otherwise that node asks again."""
+        """Send ``node`` a copy of the state, if this replica is healthy and has applied enough of the log.
+
+        Otherwise no response is sent, and ``node`` will repeat its request.
+        """
         replica = self._replica
         raft, index = replica.raw.raft, replica.applier.index
         if replica.filed is None or replica.filed.needed_index or node not in raft.progress:

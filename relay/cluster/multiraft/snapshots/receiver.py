@@ -5,11 +5,13 @@
     chunk 0 carries the MsgSnap ─▶ background writer, which acknowledges each chunk ─▶ commit and read back
                                 ─▶ core: MsgSnap ─▶ if accepted, machine.restore and a restore record in the log
 
-The snapshot is durable before the Raft core sees it. After a crash in between, ``startup`` finds it and writes the
-restore record.
+The snapshot is written to disk before the Raft core sees it. If the core accepts it, a "restore record" is written to
+the log, stating that the log now starts at this snapshot. If the node crashes between these two writes, ``startup``
+finds the snapshot and writes the missing record.
 
-A file-backed state machine stores the chunks itself, and the stored snapshot only refers to its copy. If it is damaged,
-it also accepts a snapshot that the Raft core does not need (see ``rebuild``).
+A state machine that keeps its state in a file stores the chunks itself. The snapshot store then holds only a reference
+to that file. If such a state machine is damaged, it also accepts a snapshot that the Raft core has no use for (see
+``rebuild``).
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ class _Receiving:
 
 
 class SnapshotReceiver:
-    """Receives the snapshots of one group. ``stored`` is called with each one that becomes durable."""
+    """Receives the snapshots of one group. ``stored`` is called with each snapshot once it is on disk."""
 
     __slots__ = ("_host", "_receiving", "_replica", "_stored", "_stores")
 
@@ -108,7 +110,7 @@ class SnapshotReceiver:
         return self._receiving
 
     def _store(self, receiving: _Receiving, frame: SnapshotChunk) -> None:
-        """Write a chunk in the background. The first one creates the file, and the last one commits it."""
+        """Write a chunk in the background. The first chunk creates the file, and the last chunk commits it."""
         stores, number, filed = self._stores, self._replica.number, self._replica.filed
         snapshot = receiving.message.snapshot
         assert snapshot is not None
@@ -204,7 +206,10 @@ class SnapshotReceiver:
             self._abort(self._receiving)
 
     def _keep_alive(self, receiving: _Receiving) -> None:
-        """Repeat the last acknowledgement while the disk is busy. Syncing a large copy can outlast the timeout."""
+        """Repeat the last acknowledgement while the disk is busy, so that the sender does not give up.
+
+        Syncing a large file can take longer than the sender's timeout.
+        """
         snapshot = receiving.message.snapshot
         assert snapshot is not None
         if self._host.ticks - receiving.tick >= self._host.options.election_ticks:

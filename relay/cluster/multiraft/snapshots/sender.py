@@ -1,15 +1,15 @@
-"""Sends snapshots to Raft members that need entries which have been compacted.
+"""Sends a snapshot to a Raft member when the entries that it needs have already been removed from the log.
 
 ::
 
     MsgSnap from the core ─▶ background reader ─▶ chunks, at most ``snapshot_window`` unacknowledged
                                                   ─▶ the last one acknowledged ─▶ core: delivered
 
-Chunks have the lowest priority on the link, so heartbeats and entries overtake them. A failed transfer is reported to
-the Raft core, which retries after the member's next heartbeat response.
+Snapshot chunks have the lowest priority on the connection, so heartbeats and entries overtake them. A failed transfer
+is reported to the Raft core, which retries after the member's next heartbeat response.
 
-A file-backed state machine is copied for each transfer. Only one large copy exists at a time, which bounds the disk
-space that they need.
+If a state machine keeps its state in a file, each transfer makes a temporary copy of that file. To limit the disk space
+that these copies use, a large file is copied only when no other transfer is in progress.
 """
 
 from __future__ import annotations
@@ -92,7 +92,10 @@ class SnapshotSender:
             filed.settle(lambda: opened(filed.export(snapshot.index, self._host.level.active), None))
 
     def _can_copy(self, index: int) -> bool:
-        """Return whether a file-backed state machine, if the group has one, can be copied now to cover ``index``."""
+        """Return whether the state file can be copied now, with all entries up to ``index`` applied.
+
+        Return True if the group's state machine does not use a file.
+        """
         replica, host = self._replica, self._host
         if replica.filed is None:
             return True
@@ -101,7 +104,7 @@ class SnapshotSender:
         return not host.sending or replica.filed.size_bytes <= host.options.snapshot_log_bytes
 
     def _pump(self, sending: _Sending) -> None:
-        """Read and send the next chunk, unless the window is full."""
+        """Read and send the next chunk, unless too many chunks are unacknowledged."""
         if sending.reading or sending.chunks is None or sending.ended:
             return
         if sending.sent - sending.acknowledged >= self._host.options.snapshot_window:
