@@ -6,5 +6,6 @@
                                          └─▶ elections     picks the leader among candidates
     state ◀─▶ snapshot
 
-This package has no clock; time arrives as a replicated command. The same commands produce the same bytes on every node.
+This package never reads a clock. The current time reaches it as a command in the Raft log. Given the same commands,
+every node therefore produces exactly the same state.
 """

@@ -1,17 +1,19 @@
 """The commands of the key-value state machine, their results and their encoding.
 
-A log entry is a version byte followed by the MessagePack array ``[operation, client, seq, ack]``. An operation is an
-array that starts with its name. A node stops with :class:`UnreadableCommand` if it cannot decode an entry, because
-skipping it would make its state diverge.
+A log entry is a version byte followed by the MessagePack array ``[operation, client, seq, ack]``. The last three fields
+are used to detect retried commands (see ``Command``). If a node cannot decode an entry, it stops with
+:class:`UnreadableCommand`, because skipping the entry would make its state differ from that of the other nodes.
 
-    txn       Run ``then`` if all of ``compare`` hold, else ``otherwise``, as one revision.
-    grant     Create a lease of ``ttl_ms``. Its ID is the entry's index.
-    keep      Renew leases. Their TTL restarts at the next ``time``.
+An operation is an array that starts with one of these names:
+
+    txn       Run the steps in ``then`` if every condition in ``compare`` holds, or else those in ``otherwise``.
+    grant     Create a lease that lasts ``ttl_ms``. The index of the log entry becomes the lease's ID.
+    keep      Renew leases. Their TTL restarts when the next ``time`` command is applied.
     revoke    End a lease and delete its keys.
     time      Advance the clock to the leader's ``now_ms``, and expire leases.
-    campaign  Add a candidate to an election. The first one becomes the leader.
+    campaign  Add a candidate to an election. The candidate that joined first is the leader.
     resign    Remove a candidate from an election.
-    open      Open a client session. Its ID is the entry's index, negated for a node's own session.
+    open      Open a client session. Its ID is the entry's index, or the negative index if a node opened it for itself.
     close     Close a client session.
     limits    Replace the limits.
 """
@@ -29,7 +31,7 @@ _PREFIX: Final = bytes((VERSION,))
 
 
 class UnreadableCommand(InternalError):
-    """An entry is from a newer version or is not a command at all, so this node must stop."""
+    """A log entry was written by a newer version of relay, or is not a valid command. This node must stop."""
 
 
 class _Value(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -37,7 +39,11 @@ class _Value(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 class Limits(_Value, frozen=True, array_like=True):
-    """Size limits of the store. They are replicated, because nodes that applied their own settings would diverge."""
+    """Size limits of the store.
+
+    The limits are part of the replicated state. If each node used its own settings, one node might accept a command
+    that another rejects.
+    """
 
     keys_max: int = 100_000
     bytes_max: int = 67_108_864
@@ -56,11 +62,11 @@ class Limits(_Value, frozen=True, array_like=True):
     candidates_max: int = 1000
     """The number of candidates per election."""
     sessions_max: int = 1000
-    """At this limit, the least recently used session is evicted."""
+    """The number of open sessions. At this limit, opening a session evicts the least recently used one."""
     session_results_max: int = 1024
     """The number of unacknowledged results per session."""
     session_bytes_max: int = 16_777_216
-    """The size of the values in the results retained by all sessions."""
+    """The total size of the values in the unacknowledged results of all sessions."""
     history_events_max: int = 10_000
     history_bytes_max: int = 8_388_608
 
@@ -127,7 +133,10 @@ class DeletePrefix(_Value, frozen=True, array_like=True, tag="delete_prefix"):
 
 
 class DeleteClientKeys(DeletePrefix, frozen=True, array_like=True, tag="delete_client_keys"):
-    """Deletes the keys under ``prefix`` except relay's internal ones. It needs feature level 1."""
+    """Deletes the keys under ``prefix``, except relay's internal keys.
+
+    Older releases cannot apply this step, so it may be used only if the cluster's feature level is at least 1.
+    """
 
 
 class Get(_Value, frozen=True, array_like=True, tag="get"):
@@ -154,7 +163,7 @@ class Grant(_Value, frozen=True, array_like=True, tag="grant"):
 
 
 class KeepAlive(_Value, frozen=True, array_like=True, tag="keep"):
-    """Renews leases. ``Result.ids`` lists those that do not exist."""
+    """Renews leases. ``Result.ids`` lists the requested leases that do not exist."""
 
     leases: tuple[int, ...]
 
@@ -169,8 +178,10 @@ class AdvanceTime(_Value, frozen=True, array_like=True, tag="time"):
     """Advances the replicated clock, which never moves backwards.
 
     ``term`` is the Raft term in which the leader proposed the command. The command is ignored if its log entry has a
-    different term. Without this check, a late command from a former leader would add the time without a leader to the
-    clock. A ``term`` of 0 matches any entry. Commands written before the field existed have that value.
+    different term. Time during which the group has no leader must not count against leases. Without this check, a
+    delayed command from a former leader would add that time to the clock.
+
+    A ``term`` of 0 disables the check. Commands that were written before this field was added have a ``term`` of 0.
     """
 
     now_ms: int
@@ -180,7 +191,8 @@ class AdvanceTime(_Value, frozen=True, array_like=True, tag="time"):
 class Campaign(_Value, frozen=True, array_like=True, tag="campaign"):
     """Joins an election.
 
-    Repeating the command with the same lease does nothing. With a different lease, the candidate joins again.
+    Repeating the command with the same lease does nothing. With a different lease, the candidate rejoins at the back of
+    the queue.
     """
 
     election: str
@@ -198,7 +210,11 @@ class Resign(_Value, frozen=True, array_like=True, tag="resign"):
 
 
 class OpenSession(_Value, frozen=True, array_like=True, tag="open"):
-    """Opens a client session. A node's ``own`` session gets a negative ID, which clients cannot use."""
+    """Opens a client session.
+
+    ``own`` is set when a node opens a session for its own writes. Such a session gets a negative ID, which clients
+    cannot use.
+    """
 
     own: bool = False
 
@@ -210,7 +226,7 @@ class CloseSession(_Value, frozen=True, array_like=True, tag="close"):
 
 
 class SetLimits(_Value, frozen=True, array_like=True, tag="limits"):
-    """Replaces the limits. A leader proposes this when its configuration differs from the state."""
+    """Replaces the limits. A leader proposes this when its configured limits differ from the replicated limits."""
 
     limits: Limits
 
@@ -219,11 +235,12 @@ Operation = Txn | Grant | KeepAlive | Revoke | AdvanceTime | Campaign | Resign |
 
 
 class Command(_Value, frozen=True, array_like=True):
-    """An operation, with the session fields that deduplicate it (Raft thesis, section 6.3).
+    """An operation, together with the fields that are used to detect a retry of it (Raft thesis, section 6.3).
 
     Attributes:
         client: The session ID, or 0 if the command will not be retried.
-        ack: The client has received all results up to this ``seq``, so they can be discarded.
+        seq: The command's sequence number within the session.
+        ack: The sequence number up to which the client has received all results. Those results can be discarded.
     """
 
     operation: Operation
@@ -251,7 +268,7 @@ class Result(_Value, frozen=True, array_like=True):
     outputs: tuple[Pair | int | None, ...] = ()
     """The output of each step, in order."""
     ids: tuple[int, ...] = ()
-    """The ID of the new lease or session, or the leases that ``keep`` did not find."""
+    """The ID of the new lease or session. After a ``keep`` command, the IDs of the leases that were not found."""
 
 
 class Event(_Value, frozen=True, array_like=True):

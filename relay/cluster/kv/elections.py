@@ -5,10 +5,13 @@
                                          {"candidate", "term", "index", "value"}, with the value in base64
 
 The leader is the candidate that joined first. It leads until it resigns or its lease ends, and the same log entry then
-makes the next candidate the leader. The fencing token ``(term, index)`` is the position of that entry, so it increases
-with every change. A guarded resource should reject any token lower than one it has already seen.
+makes the next candidate the leader.
 
-Other commands cannot write keys that start with ``$``, but watches can see them.
+Each leader has a fencing token, which lets other systems reject requests from a former leader. The token is the
+``(term, index)`` of the log entry that chose the leader, so every new leader has a higher token. A resource that only
+the leader may use should reject any token that is lower than the highest it has seen.
+
+Only the election commands can write keys that start with ``$``, but clients can watch these keys.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ class Leadership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def token(self) -> tuple[int, int]:
-        """The fencing token. Compare the whole tuple; a greater one is newer."""
+        """The fencing token. Compare tokens as tuples; the greater token belongs to the more recent leader."""
         return self.term, self.index
 
 
@@ -70,7 +73,7 @@ def election_of(key: str) -> str:
 
 
 def decode_duty(value: bytes) -> Leadership:
-    """Decode the value of a leader key."""
+    """Decode the value of the key that records an election's leader."""
     return msgspec.json.decode(value, type=Leadership)
 
 
@@ -83,8 +86,8 @@ def duty_of(keys: KeySpace, election: str) -> Leadership | None:
 def settle(keys: KeySpace, election: str, term: int, index: int) -> None:
     """Update the leader of ``election`` after the entry at ``(term, index)`` added or removed candidates.
 
-    A candidate that left and rejoined within this entry counts as a new candidate. This is detected from the
-    ``create_revision`` of its key.
+    A candidate that left and rejoined within this entry counts as a new candidate. Its key then has a newer
+    ``create_revision``, which is how this case is detected.
     """
     key = duty_key(election)
     before = keys.get(key)

@@ -1,7 +1,8 @@
 """The keys in which relay keeps its own state. Clients can neither read nor write them.
 
-The state machine uses these names to apply ``DeleteClientKeys``, so all releases must agree on them. Put any new
-internal key under ``relay.internal.`` instead of extending the lists.
+The ``DeleteClientKeys`` command skips the keys that are defined here. If two releases defined different keys, their
+states would diverge when they apply that command. Therefore, do not add names to this module. Put any new internal key
+under the existing prefix ``relay.internal.`` instead.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ def is_internal(key: str) -> bool:
 
 
 def covers_internal(prefix: str) -> bool:
-    """Return whether an internal key can start with ``prefix``."""
+    """Return whether the keys under ``prefix`` could include an internal key."""
     return is_internal(prefix) or any(each.startswith(prefix) for each in (*_CLUSTER_KEYS, *_PREFIXES))
 
 

@@ -1,7 +1,7 @@
 """A sorted map of keys to values, with revision numbers.
 
-``commit`` ends the changes of one command. If any key changed, it increments the revision once and appends the events
-to the watch history.
+Call ``commit`` after making all the changes of one command. If any key changed, ``commit`` increments the store's
+revision by one and records an event for each change in the watch history.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class KeySpace:
         return [event.pair.key for event in self._changes]
 
     def commit(self, limits: Limits) -> list[Event]:
-        """End the changes of one command, and return its events."""
+        """Finish the current command, and return an event for each change that it made."""
         events = self._changes
         if events:
             self._changes = []

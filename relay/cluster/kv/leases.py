@@ -2,11 +2,13 @@
 
     grant, keep ─▶ unset ──time(now)──▶ deadline = now + ttl ──time(now >= deadline)──▶ expired, keys deleted
 
-Leases expire by a replicated clock, which the Raft leader advances with ``time`` commands. No node compares a lease
-with its own clock. A grant or renewal has no timestamp, because any node may propose it. The leader notices a lease
-without a deadline and proposes a ``time`` command shortly afterwards. A lease therefore lasts at least its TTL, and
-longer if the leader changes. While there are no leases, the leader proposes no such commands, so an idle Raft group
-stays quiet.
+Expiry is decided by a replicated clock, which the Raft leader advances by proposing ``time`` commands. Nodes never
+compare a deadline with their own clocks when they apply commands.
+
+Any node may propose a grant or a renewal, so these commands have no timestamp and leave the lease without a deadline.
+The leader notices such a lease and soon proposes a ``time`` command, which sets the deadline. A lease therefore lasts
+at least as long as its TTL, and it lasts longer if the leader changes. While there are no leases, the leader proposes
+no ``time`` commands, so the Raft group can remain idle.
 """
 
 from __future__ import annotations
@@ -16,11 +18,17 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 DEADLINES_PER_LEASE: Final = 8
-"""The heap is rebuilt without its stale deadlines when it has more than this many items per lease."""
+"""Limits the size of the heap of deadlines, in which every renewal leaves an outdated item behind.
+
+The heap is rebuilt when it has more than this many items per lease.
+"""
 
 
 class Lease:
-    """A lease and its attached keys. ``deadline_ms`` is None until the next time update."""
+    """A lease and its attached keys.
+
+    After a grant or a renewal, ``deadline_ms`` is None until the next ``time`` command is applied.
+    """
 
     __slots__ = ("deadline_ms", "id", "keys", "ttl_ms")
 
@@ -77,7 +85,7 @@ class Leases:
         return sorted(found.keys)
 
     def attach(self, key: str, lease: int, before: int) -> None:
-        """Move ``key`` from the lease ``before`` to ``lease``. Either may be 0 for none."""
+        """Move ``key`` from its previous lease, ``before``, to ``lease``. In both arguments, 0 means no lease."""
         if before != lease:
             self.detach(key, before)
         if lease:
@@ -111,7 +119,10 @@ class Leases:
         return sorted(over)
 
     def wants_time(self, now_ms: int) -> bool:
-        """Return whether the leader should propose ``now_ms``, because a lease has no deadline or has expired."""
+        """Return whether the leader should propose a ``time`` command.
+
+        It should do so if a lease has no deadline yet, or if a lease has expired by ``now_ms``.
+        """
         if self._unset:
             return True
         while self._deadlines:

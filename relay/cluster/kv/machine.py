@@ -1,8 +1,11 @@
 """The key-value state machine, which applies log entries and returns their results.
 
-An unreadable entry stops the node. Every other entry produces a result, and a failed command changes nothing. Results
-depend only on the state and the entry, so nodes that applied the same entries have byte-identical snapshots. Snapshots
-also contain the error messages in stored results, so rewording a message requires a new format version.
+If an entry cannot be decoded, the node stops. Every other entry produces a result, and a command that fails changes
+nothing. A result depends only on the state and the entry, so nodes that have applied the same entries have
+byte-identical snapshots.
+
+Sessions store their results, including error messages, and those results are part of the snapshot. Rewording an error
+message therefore changes the replicated state, and requires a new format version.
 """
 
 from __future__ import annotations
@@ -44,8 +47,9 @@ class KeyValueMachine:
     """Applies commands to a ``KeyValueState``.
 
     Attributes:
-        changed: Called with the events of each batch in order, or with None when a snapshot replaces the state.
-        led: Called with the term in which this node leads, or 0 if it is not the leader.
+        changed: Called with the list of key changes after each batch of entries. It is called with None when a snapshot
+            replaces the state.
+        led: Called when the leader or term changes. The argument is the term if this node leads, and otherwise 0.
     """
 
     def __init__(self) -> None:
@@ -86,7 +90,7 @@ class KeyValueMachine:
             self.changed(None)
 
     def leader_changed(self, leader: int, term: int, leading: bool) -> None:
-        """Report a change of leader or term to ``led``."""
+        """Handle a change of leader or term by calling the ``led`` callback."""
         if self.led is not None:
             self.led(term if leading else 0)
 

@@ -2,9 +2,12 @@
 
     discarded  ──── floor ────  result stored, or not seen yet  ───▶ seq
 
-A client numbers its commands, and each command acknowledges the results received so far. A command whose number is in
-``results`` gets the stored result. One at or below ``floor`` may already have been applied, and is rejected. Sessions
-are included in snapshots.
+A client gives each command a sequence number (``seq``). The session stores the command's result until the client
+acknowledges it in a later command. If the client repeats a command whose result is still stored, it receives that
+result again.
+
+``floor`` is the highest sequence number that the client has acknowledged. A command with that number or a lower one is
+rejected, because it may already have been applied and its result is gone. Sessions are included in snapshots.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ class Session:
 
 
 class Sessions:
-    """The table of sessions, in least recently used order."""
+    """The table of sessions, ordered from least to most recently used."""
 
     def __init__(self, sessions: Iterable[Session] = ()) -> None:
         self._sessions = {each.id: each for each in sorted(sessions, key=lambda session: (session.used, session.id))}

@@ -9,8 +9,9 @@
     events    a batch of the watch history, in order
     end       [number of preceding records, SHA-256 of all preceding bytes]
 
-The stream may be split into chunks at any byte. It is written incrementally while the state keeps changing. That is
-safe because the containers are copied first, and pairs, events and results are immutable.
+The stream may be split into chunks at any byte. It is written a chunk at a time, while further commands are being
+applied. The snapshot is still consistent, because the lists of pairs, events and results are copied at the start, and
+the objects in those lists are immutable.
 """
 
 from __future__ import annotations
@@ -183,7 +184,10 @@ class _Found:
 
 
 def _parsed(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
-    """Yield every record except ``end``, checking each length and finally the digest."""
+    """Yield every record except the final ``end`` record.
+
+    Check the length of each record, and the digest in ``end``.
+    """
     digest = hashlib.sha256()
     buffer = bytearray()
     begun = False

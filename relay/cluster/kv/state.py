@@ -24,7 +24,10 @@ class CommandRejected(Exception):
 
 
 class KeyValueState:
-    """Holds the state, and keeps leases consistent when keys change. Restoring a snapshot replaces the whole object."""
+    """Holds the store's state, and updates the leases when their keys change.
+
+    Restoring a snapshot creates a new instance, so do not keep a reference to this object.
+    """
 
     def __init__(self) -> None:
         self.keys = KeySpace()

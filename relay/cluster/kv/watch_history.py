@@ -2,8 +2,9 @@
 
     compacted ◀── discarded ──┤ revision r … revision n ├── now
 
-The history is bounded by count and by size. The events of a revision are discarded together, so a watch that starts at
-``compacted + 1`` has no gaps.
+The number of events and their total size are limited, so the oldest events are discarded. All events of a revision are
+discarded together. ``compacted`` is the last discarded revision, and a watch that starts at any later revision misses
+nothing.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from relay.errors import Gone
 EVENT_BYTES: Final = 128
 """The estimated overhead of an event, in addition to its key and value."""
 WHOLE_BYTES: Final = 2**62
-"""No limit."""
+"""A value for ``bytes_max`` that imposes no limit."""
 _TRIM: Final = 1024
-"""Discarded slots are freed in batches of at least this many, because each removal shifts the whole list."""
+"""The minimum number of discarded events to remove from the list at once. Each removal has to shift the whole list."""
 
 _revision = attrgetter("revision")
 
@@ -69,10 +70,13 @@ class WatchHistory:
     def since(
         self, revision: int, prefix: str, events_max: int, bytes_max: int = WHOLE_BYTES, skip: int = 0
     ) -> tuple[list[Event], int, int]:
-        """Read the events for keys under ``prefix``, starting at ``revision`` and skipping its first ``skip`` events.
+        """Read the events for the keys under ``prefix``, starting at ``revision``.
+
+        ``skip`` is the number of events at the start of that revision that have already been read.
 
         Returns:
-            The events, and the ``revision`` and ``skip`` to continue from. The first event may exceed the limits.
+            The events, followed by the values of ``revision`` and ``skip`` for the next call. The first event is
+            returned even if it exceeds the limits.
 
         Raises:
             Gone: The revision has been compacted.
