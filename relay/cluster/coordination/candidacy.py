@@ -1,4 +1,4 @@
-"""A candidate's handle on a leader election, used by both Raft and heartbeat elections.
+"""Tracks the state of one candidate in a leader election. Both Raft elections and heartbeat elections use this.
 
     campaign ─▶ busy ──▶ standby ──▶ on-duty ──give_up──▶ out
                  ▲          │           │
@@ -35,7 +35,11 @@ Token = tuple[int, int]
 
 @implementer(ICandidacy)
 class Candidacy:
-    """Holds a candidate's state and reports each change to ``changed``. ``give_up`` resigns by calling ``leave``."""
+    """Holds a candidate's state in one election.
+
+    The callback ``changed`` is called after each change of state. The callback ``leave`` performs the resignation when
+    ``give_up`` is called.
+    """
 
     def __init__(
         self, election: str, value: bytes, changed: Callable[[ICandidacy], object],

@@ -1,13 +1,15 @@
 """Best-effort leader elections based on heartbeats, without a replicated log.
 
-Every ``interval_s``, each candidate broadcasts ``[version, election, candidate, epoch, state]``. If no leader is seen
-for three intervals, the first live candidate by name becomes leader with the next epoch. When two leaders see each
-other, the one with the lower epoch (or the later name) steps down. A resignation is broadcast immediately, so the
-successor does not wait for the timeout.
+Every ``interval_s``, each candidate broadcasts ``[version, election, candidate, epoch, state]``. If there has been no
+heartbeat from a leader for three intervals, the live candidate whose name sorts first becomes the leader. The epoch is
+a counter that each new leader increases by one. If two leaders receive each other's heartbeats, the leader with the
+lower epoch steps down. If their epochs are equal, the leader whose name sorts later steps down. A resignation is
+broadcast immediately, so the successor does not wait for the timeout.
 
-**There can be two leaders at once** for as long as a partition or message loss lasts. The token ``(epoch, 0)`` usually
-increases, but two leaders can hold the same one, so it is not a fencing token. Use these elections where a second
-leader is wasteful but harmless. Otherwise use ``relay.cluster.coordination.raft_elections``.
+**There can be two leaders at once** for as long as a partition or message loss lasts. A leader's token is
+``(epoch, 0)``. It usually increases from one leader to the next, but two leaders can have the same token. It therefore
+cannot be used as a fencing token to lock out a former leader. Use these elections where a second leader is wasteful but
+harmless. Otherwise use ``relay.cluster.coordination.raft_elections``.
 """
 
 from __future__ import annotations
@@ -29,10 +31,10 @@ from relay.interfaces import ICandidacy, IElections
 VERSION: Final = 1
 INTERVAL_S: Final = 0.5
 TIMEOUTS: Final = 3
-"""The number of silent intervals after which a candidate is considered gone."""
+"""The number of heartbeats that a candidate may miss before it is considered gone."""
 CANDIDACIES_MAX: Final = 1000
 OTHERS_MAX: Final = 1000
-"""The maximum number of other candidates tracked per election. Further ones are ignored."""
+"""The maximum number of other candidates tracked per election. Additional candidates are ignored."""
 
 
 class CandidateHeartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -4,9 +4,10 @@
     barrier()          ─▶ IRaftGroup.read_index ─▶ reading ``state`` is now linearizable
     watch(prefix, revision) ─▶ past events from the local history, then new ones
 
-It works on any member of the Raft group. A write returns a ``Result``, or raises a ``RelayError`` whose outcome is
-``not_done`` or ``unknown``. Before reporting ``unknown``, the client retries until ``write_timeout_s`` has passed.
-Retries reuse the sequence number in this node's session, so the command is applied at most once.
+The client works on any member of the Raft group. A write returns a ``Result`` or raises a ``RelayError``. The error's
+``outcome`` is ``not_done`` if the write certainly had no effect, or ``unknown`` if it may have been applied. Before it
+reports ``unknown``, the client retries until ``write_timeout_s`` has passed. Each write has a sequence number in a
+session that belongs to this node. Retries use the same number, so the store applies the write at most once.
 """
 
 from __future__ import annotations
@@ -54,18 +55,23 @@ _ERRORS: Final[dict[str, type[errors.RelayError]]] = {
 _NOT_REMEMBERED: Final = ("no_session", "full")
 
 Listener = Callable[[list[Event] | None], None]
-"""Called with the events for keys under its prefix, or with None if a snapshot replaced the whole state."""
+"""A callback that receives the changes to the keys under a prefix.
+
+It receives None if a snapshot has replaced the whole state.
+"""
 
 
 def check(result: Result, repeated: bool = False) -> Result:
     """Return ``result``, or raise the ``RelayError`` that corresponds to its error.
 
-    ``repeated`` means that an earlier attempt had an unknown outcome, so the command may have been applied or may still
-    be. The exception's outcome is normally ``not_done``. It is ``unknown`` in two cases:
+    Set ``repeated`` if an earlier attempt at the same command had an unknown outcome. That attempt may have been
+    applied, or may be applied later. The exception's outcome is normally ``not_done``, but it is ``unknown`` in two
+    cases:
 
     - The error is ``forgotten``, which means that the store has discarded the command's result.
 
-    - ``repeated`` is set, and the error is of a kind that the store does not record for deduplication.
+    - ``repeated`` is set, and the error is ``no_session`` or ``full``. The store does not save these errors as the
+      command's result, so they reveal nothing about the earlier attempt.
     """
     if result.error:
         unknown = result.error == "forgotten" or (repeated and result.error in _NOT_REMEMBERED)
@@ -106,13 +112,15 @@ class KeyValueClient:
 
     @property
     def state(self) -> KeyValueState:
-        """The locally applied state. Do not modify it, or hold on to it across an ``await``."""
+        """The locally applied state. Do not modify it, and do not keep a reference to it across an ``await``."""
         return self._machine.state
 
     def range(
         self, prefix: str, start: str, end: str | None, pairs_max: int, bytes_max: int, *, internal: bool = True
     ) -> tuple[list[Pair], str]:
-        """Return a page of local pairs, and the key to continue from ('' at the end).
+        """Return a page of key-value pairs from the local state, and the key at which the next page starts.
+
+        That key is '' after the last page.
 
         relay's internal keys are skipped unless ``internal`` is true.
         """
@@ -155,7 +163,8 @@ class KeyValueClient:
     ) -> tuple[Result, bool]:
         """Propose a command, with retries. Return its result and whether an earlier attempt had an unknown outcome.
 
-        If ``client`` is 0, the command is not deduplicated. It is then not retried after an unknown outcome.
+        If ``client`` is 0, the command is not deduplicated. It is then unsafe to repeat, so it is not retried after an
+        attempt whose outcome is unknown.
         """
         if self._writes >= self._writes_max:
             raise errors.Full(
@@ -207,7 +216,7 @@ class KeyValueClient:
         return self._session
 
     def _forget(self, opened: Deferred[None]) -> None:
-        """Remove a cancelled waiter."""
+        """Remove a write that was cancelled while it waited for the session to open."""
         self._opened.pop(opened, None)
 
     def _propose(self, data: bytes) -> Deferred[Result]:
@@ -296,7 +305,7 @@ class _Session:
 
     @property
     def kept(self) -> int:
-        """The number of commands not yet acknowledged. The store may have to keep a result for each of them."""
+        """The number of commands whose results the store may have to retain, because they are not acknowledged yet."""
         return self._seq - self.acknowledged()
 
     def next_seq(self) -> int:
@@ -317,8 +326,8 @@ class _Session:
 class Watch:
     """A client's cursor into the history of key changes. It skips relay's internal keys.
 
-    Unread events stay in the shared history, so a slow reader uses no extra memory. It gets ``Gone`` if the history is
-    compacted past its position.
+    Unread events stay in the shared history, so a slow reader uses no extra memory. If the reader falls so far behind
+    that its next events have been discarded, ``read`` raises ``Gone``.
     """
 
     def __init__(self, keys: KeyValueClient, prefix: str, revision: int) -> None:

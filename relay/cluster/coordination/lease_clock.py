@@ -1,12 +1,12 @@
 """The leader's clock for lease expiry in the key-value store.
 
-Leases expire by a replicated clock, which advances only when the leader proposes the time as a Raft command. Ten times
-a second, the leader checks whether a lease has expired or has no deadline yet, and if so proposes the time. It also
-proposes its configured limits when they differ from the replicated ones.
+Expiry is decided by a replicated clock, which advances only when the Raft leader proposes the current time as a
+command. Ten times a second, the leader checks whether any lease has expired or has no deadline yet. If so, it proposes
+the time. The leader also proposes its configured size limits whenever they differ from the replicated limits.
 
-The time continues from the last replicated value and advances with the local monotonic clock. Clocks of different nodes
-are never compared, so a wrong clock cannot expire a lease early. A deposed leader cannot expire one either, because a
-time from an earlier term is ignored.
+A new leader starts from the last replicated time, and adds the time that passes on its own monotonic clock. The clocks
+of different nodes are never compared, so a node whose clock is set wrongly cannot expire a lease early. A former leader
+cannot do so either, because the state machine ignores a time that was proposed in an earlier term.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ log = Logger(namespace="relay.cluster.timekeeper")
 
 
 class LeaseClock:
-    """Proposes the current time and this node's configured ``limits`` while it leads the Raft group."""
+    """Proposes the current time and this node's configured ``limits``, as long as the node leads the Raft group."""
 
     def __init__(self, machine: KeyValueMachine, keys: KeyValueClient, clock: IReactorTime, limits: Limits) -> None:
         self._machine = machine

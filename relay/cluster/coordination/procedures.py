@@ -1,6 +1,7 @@
 """The ``$raft.…`` procedures, through which clients and ``relay raft`` use the key-value store and manage the cluster.
 
-They can be called on any node. Each takes an object as its argument:
+They can be called on any node. Each procedure takes an object as its argument. The table shows the fields of that
+object, followed by the fields of the response:
 
     put                  key, value or data, lease, absent or revision or equals ─▶ revision, previous
     get                  key, stale ─▶ a pair, or ``not_found``
@@ -21,15 +22,17 @@ They can be called on any node. Each takes an object as its argument:
     transfer             node (0 picks the best) ─▶ leader
     snapshot             ─▶ index
 
-``value`` is text and ``data`` is bytes (base64 in JSON). Responses use ``value`` for UTF-8 without control characters
-other than tab and newline, and ``data`` otherwise.
+A request passes text in ``value``, or bytes in ``data`` (as base64 in JSON). A response uses ``value`` if the stored
+bytes are valid UTF-8 and contain no control characters except tabs and line breaks. Otherwise it uses ``data``.
 
-Writes accept the ``client``, ``seq`` and ``ack`` of a session (see ``session_open``). A repeated command is then
-applied only once, even if it is sent to another node. Reads are linearizable unless ``stale`` is set, which returns the
-local state immediately.
+To make a write safe to retry, open a session with ``session_open``. Pass the session's ID as ``client``, the write's
+sequence number as ``seq``, and the number up to which you have received all results as ``ack``. The write is then
+applied only once, even if it is repeated on another node.
 
-relay's internal keys (``relay.cluster.kv.internal_keys``) are out of reach: a request that names one is denied, and a
-request for a prefix skips them.
+Reads are linearizable by default. If ``stale`` is set, a read returns this node's local state immediately.
+
+Clients cannot access relay's internal keys (see ``relay.cluster.kv.internal_keys``). A request that names such a key is
+denied, and a request for a prefix skips them.
 """
 
 from __future__ import annotations
@@ -56,12 +59,12 @@ PAIRS_MAX: Final = 1000
 ANSWER_BYTES_MAX: Final = 262_144
 """The maximum total size of the keys and values in a response that has several items.
 
-After JSON escaping and base64 encoding, this much data takes half of the default frame size.
+Even after JSON escaping or base64 encoding, this much data fills only half of a frame of the default maximum size.
 """
 EVENTS_MAX: Final = 256
 """The maximum number of events in one ``watch`` response."""
 _CONTROL: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f]")
-"""Control characters that make a value count as binary, because JSON needs six bytes for each."""
+"""The control characters that cause a value to be returned as binary data. JSON would need six bytes to escape each."""
 PREFIX: Final = "$raft"
 
 Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -93,7 +96,11 @@ class EventResponse(msgspec.Struct, omit_defaults=True):
 
 
 class CompareRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """A ``txn`` condition, which compares the field ``what`` of ``key`` with ``number``, ``value`` or ``data``."""
+    """A condition of a ``txn`` request.
+
+    ``what`` selects the property of ``key`` to compare. The key's value is compared with ``value`` or ``data``, and any
+    other property with ``number``.
+    """
 
     key: Text
     what: Literal["create", "mod", "version", "lease", "value"]
@@ -144,7 +151,7 @@ class NodeRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The argument of ``transfer``: the new leader, or 0 to pick the best of the other nodes."""
+    """The argument of ``transfer``: the new leader, or 0 to pick the most up-to-date voter."""
 
     node: Number = 0
 
@@ -233,7 +240,11 @@ class KeyValueProcedures:
         seq: Number = 0,
         ack: Number = 0,
     ) -> dict[str, object]:
-        """Atomically run the steps ``then`` if every condition in ``compare`` holds, and ``otherwise`` if not."""
+        """Run a transaction atomically.
+
+        If every condition in ``compare`` holds, the steps in ``then`` are run. If not, the steps in ``otherwise`` are
+        run.
+        """
         operation = c.Txn(
             tuple(map(_step, then)), tuple(map(_compare, compare or ())), tuple(map(_step, otherwise or ()))
         )
@@ -287,7 +298,10 @@ class KeyValueProcedures:
         limit: Annotated[int, Meta(ge=1, le=PAIRS_MAX)] = PAIRS_MAX,
         stale: bool = False,
     ) -> dict[str, object]:
-        """List keys in order. Pass the response's ``next`` as ``start`` for the next page; it is '' at the end."""
+        """List keys in order.
+
+        To get the next page, pass the response's ``next`` field as ``start``. That field is '' after the last page.
+        """
         if not stale:
             await self._keys.barrier()
         pairs, following = self._keys.range(prefix, start, end, limit, ANSWER_BYTES_MAX, internal=False)
@@ -318,7 +332,7 @@ class KeyValueProcedures:
 
     @app.pull
     async def lease_keep(self, asked: LeasesRequest) -> dict[str, object]:
-        """Renew leases. The response's ``lost`` lists those that no longer exist."""
+        """Renew leases. The ``lost`` field of the response lists the leases that no longer exist."""
         return {"lost": list((await self._write(c.KeepAlive(tuple(asked.leases)))).ids)}
 
     @app.pull
@@ -345,7 +359,7 @@ class KeyValueProcedures:
     ) -> dict[str, object]:
         """Join an election as a candidate, and return the current leader.
 
-        The candidacy ends when ``lease`` does. Watch ``$election/NAME/`` for changes.
+        The candidacy ends when ``lease`` expires or is revoked. Watch ``$election/NAME/`` for changes.
         """
         await self._write(c.Campaign(election, candidate, lease, _bytes(value, data, optional=True)))
         return self._election_status(election, candidate)
@@ -387,7 +401,10 @@ class KeyValueProcedures:
 
 @app.route(PREFIX)
 class ClusterProcedures:
-    """The procedures that inspect and administer the Raft group. ``status`` builds this node's status report."""
+    """The procedures that inspect and administer the Raft group.
+
+    The argument ``status`` is a function that builds this node's status report.
+    """
 
     def __init__(self, keys: KeyValueClient, status: Callable[[], dict[str, object]]) -> None:
         self._group = keys.group
@@ -415,7 +432,7 @@ class ClusterProcedures:
 
     @app.pull
     async def transfer(self, asked: TransferRequest) -> dict[str, int]:
-        """Transfer leadership to the given node, or to the best of the others."""
+        """Transfer leadership to the given node, or to the most up-to-date voter if the node is 0."""
         await told(lambda done: self._group.transfer(asked.node, done))
         return {"leader": self._group.leader}
 

@@ -4,11 +4,14 @@
     give_up ─▶ resign: the same log entry makes the next candidate the leader
 
 Each election has at most one leader. All of a node's candidacies share one lease, which is renewed three times per TTL.
-A candidate claims leadership only while that lease is certain to be valid. It counts the TTL from when it *sent* the
-last successful renewal, and subtracts an allowance for clock drift. A partitioned node therefore steps down by its own
-clock before a successor is chosen. A suspended node steps down as soon as it resumes, because suspended time counts.
+A candidate acts as the leader only while it is certain that its lease is valid. It counts the TTL from the moment at
+which it *sent* the last successful renewal, and subtracts an allowance for clock drift. A node that is cut off from the
+cluster therefore steps down before a successor is chosen. Time during which the host was suspended also counts towards
+the TTL, so such a node steps down as soon as it resumes.
 
-A process can still be paused between checking its state and acting on it. The fencing token covers that case.
+A process can still be paused after it has checked that it leads, and act only after a successor has been chosen. To
+guard against this, each leader has a fencing token that is higher than that of every earlier leader. A protected
+resource can reject requests with an outdated token.
 """
 
 from __future__ import annotations
@@ -32,12 +35,15 @@ from relay.util.log_throttle import LogThrottle
 from relay.util.monotonic_clock import asleep
 
 TTL_S: Final = 5.0
-"""The lease TTL, about as long as ten Raft elections. A crashed leader is not replaced until its lease expires."""
+"""The TTL of the lease, roughly ten Raft election timeouts.
+
+A crashed leader is not replaced until its lease expires.
+"""
 RENEWALS: Final = 3
 DRIFT: Final = 0.05
 """A candidate treats its lease as shorter by this fraction, to allow for clock drift against the Raft leader."""
 RETRY_S: Final = 0.2
-"""The delay before a retry: about the shortest Raft election."""
+"""The delay before a retry. It is roughly the shortest time that a Raft election takes."""
 POLL_INTERVAL_S: Final = 0.25
 """The interval for checking the lease. Polling is needed because timers stop while the host is suspended."""
 CANDIDACIES_MAX: Final = 1000
@@ -47,7 +53,7 @@ log = Logger(namespace="relay.cluster.elections")
 
 @implementer(IElections)
 class RaftElections:
-    """Runs the candidacies of one candidate, typically a node.
+    """Takes part in any number of elections on behalf of one candidate, which is typically a node.
 
     Args:
         candidate: The candidate's name, which must be unique in the cluster.
@@ -143,7 +149,7 @@ class RaftElections:
         self._watch_lease()
 
     def _watch_lease(self) -> None:
-        """Poll the lease, and mark all candidacies busy once it may have expired."""
+        """Poll the lease, and put all candidacies in the ``busy`` (leader unknown) state once it may have expired."""
         left_s = self._valid_until_s - self._now()
         if left_s > 0:
             self._expiry = self._clock.callLater(min(left_s, POLL_INTERVAL_S), self._watch_lease)
@@ -238,7 +244,10 @@ class RaftElections:
         return Deferred.fromCoroutine(self._resign(candidacy.election, self._lease))
 
     async def _resign(self, election: str, lease: int) -> None:
-        """Resign, retrying until it succeeds. The other candidates wait until then or until the lease expires."""
+        """Resign, retrying until it succeeds.
+
+        No other candidate can take over until the resignation succeeds or the lease expires.
+        """
         while lease and lease == self._lease:
             try:
                 await self._keys.execute(Resign(election, self.candidate, lease))

@@ -73,7 +73,10 @@ class CoordinationService:
         self._set_access("")
 
     def stop(self) -> Deferred[None]:
-        """Resign from all elections. Call this before the Raft group stops; the result fires when it is done."""
+        """Resign from all elections. Call this before the Raft group stops.
+
+        Return a Deferred that fires when the resignations have finished.
+        """
         self._set_access("the node is stopping")
         if self._shared is not None:
             self._shared.stop()
@@ -84,8 +87,9 @@ class CoordinationService:
         return succeed(None) if self.elections is None else self.elections.stop()
 
     def _set_access(self, closed: str) -> None:
-        """Set whether the procedures can be called. If ``closed`` is not empty, calls are rejected with it as the
-        reason.
+        """Enable or disable the ``$raft`` procedures.
+
+        ``closed`` is the error message with which to reject calls, or "" to accept them.
         """
         self._hub.guards[PREFIX] = SystemProcedureGuard(PREFIX, self._config.api == "local", closed)
 

@@ -3,8 +3,9 @@
     put(table, name, value)  ─▶ committed by a majority ─▶ ``changed(value, before)`` on every node, including this
     want(table, name, value) ─▶ written in the background, and retried until it succeeds
 
-A node that was offline gets the changes when it catches up. Names can be long, so the key is a hash of the name, and
-each value must identify what it belongs to.
+A node that was offline gets the changes when it catches up. The name of a row can be long, so its key in the store is a
+hash of the name. The name cannot be recovered from the key, so the value must contain whatever is needed to identify
+the row.
 """
 
 from __future__ import annotations
@@ -42,13 +43,19 @@ Changed = Callable[[bytes | None, bytes | None], object]
 
 @implementer(ISharedTables)
 class ReplicatedTables:
-    """Reads and writes the shared tables on one node. ``tables`` maps each table to its change callback."""
+    """Reads and writes the shared tables on one node.
+
+    ``tables`` maps the name of each table to the function that is called when one of its rows changes.
+    """
 
     def __init__(self, clock: IReactorTime, tables: Mapping[str, Changed]) -> None:
         self._clock = clock
         self._tables = tables
         self.on_changed: list[Callable[[str, str, bytes | None], object]] = []
-        """Called with the table, key and value of each replicated change, while entries are being applied."""
+        """Callbacks that receive the table, key and value of each replicated change.
+
+        They are called while the Raft log entries are being applied.
+        """
         self._keys: KeyValueClient | None = None
         self._known: dict[str, bytes] = {}
         self._pending: dict[str, bytes | None] = {}
@@ -89,7 +96,9 @@ class ReplicatedTables:
         self._write()
 
     def want_for_another(self, table: str, name: str, value: bytes | None) -> None:
-        """Queue a background write on behalf of a worker process, and call this process's change callback immediately.
+        """Queue a background write on behalf of a worker process.
+
+        The table's change callback in this process is notified without waiting for the write to be replicated.
         """
         key = key_of(table, name)
         before = self._pending.get(key, self._known.get(key))
