@@ -1,8 +1,9 @@
 """Peer discovery through DNS and multicast, implementing :class:`relay.interfaces.IRegistry`.
 
-Every ``look_s``, a node multicasts ``MessagePack [1, name, port] · HMAC-SHA-256(secret, "mesh" · that)``. Receivers
-take the host from the datagram's source address. An announcement cannot be forged without the secret, but a recorded
-one can be replayed.
+Every ``look_s`` seconds, each node multicasts an announcement. It consists of the MessagePack array
+``[1, name, port]``, followed by a signature. The signature is the HMAC-SHA-256 of the string "mesh" and the encoded
+array, keyed with the shared secret. Receivers take the node's host from the source address of the datagram. An
+announcement cannot be forged without the secret, but it can be recorded and replayed.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 
@@ -37,7 +38,7 @@ REPEAT_S: Final = 60.0
 
 
 class Announcement(msgspec.Struct, array_like=True, frozen=True):
-    """Announces the port of a node in the cluster or mesh ``name``. Later versions may add fields."""
+    """Announces a node's port. ``name`` is the name of its cluster or mesh. Later versions may add fields."""
 
     version: int
     name: str
@@ -51,7 +52,7 @@ def announcement(secret: bytes, name: str, port: int) -> bytes:
 
 
 def announced(secret: bytes, name: str, datagram: bytes) -> int:
-    """Return the port in an announcement, or 0 if it is invalid or belongs to another mesh."""
+    """Return the port in an announcement, or 0 if the announcement is invalid or belongs to another mesh."""
     content, mac = datagram[:-MAC_BYTES], datagram[-MAC_BYTES:]
     if not hmac.compare_digest(mac, _mac(secret, content)):
         return 0
@@ -102,7 +103,7 @@ class MulticastDiscovery(DatagramProtocol):
         self._next: Any = None
 
     def start(self, port: int, found: Found) -> None:
-        """Report discovered addresses to ``found``, and announce ``port`` unless it is 0."""
+        """Start calling ``found`` with the discovered addresses. Also announce this node's ``port``, unless it is 0."""
         self._datagram = announcement(self._secret, self._name, port) if port else b""
         self._found = found
         self._port = self._reactor.listenMulticast(self._group[1], self, listenMultiple=True)
@@ -143,7 +144,10 @@ class MulticastDiscovery(DatagramProtocol):
             self._log_error(error.strerror or str(error))
 
     def _join_failed(self, failure: Failure) -> None:
-        """Retry later, because a host that is booting may not have its network yet."""
+        """Try again later to join the multicast group.
+
+        The network may not be up yet on a host that is booting.
+        """
         if self._found is not None:
             self._log_error(failure.getErrorMessage())
             self._next = self._reactor.callLater(self._interval_s, self.startProtocol)
@@ -179,7 +183,7 @@ class DnsDiscovery:
         self._poller.clock = reactor
 
     def start(self, port: int, found: Found) -> None:
-        """Start resolving, and report the addresses to ``found``."""
+        """Start resolving the names, and call ``found`` with the resulting addresses."""
         self._found = found
         self._poller.start(self._interval_s)
 

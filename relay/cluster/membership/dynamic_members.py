@@ -1,4 +1,8 @@
-"""Non-voting members, which join a running cluster by themselves and are removed when they leave.
+"""Manages non-voting members, which join a running cluster by themselves and are removed when they leave.
+
+In this module, a "member" is such a node. The nodes that are listed in the cluster's configuration are "configured
+nodes", or hubs. Raft group 1 replicates the key-value store, and the "slots" are the storage shards, each of which is
+another Raft group.
 
 ::
 
@@ -8,10 +12,12 @@
     links to all hubs, and to other members ──────▶ the leader of group 1 adds it as a learner; the slots follow
     exits, or is absent for ``forget_s``            the leader removes it, and it is no longer dialled
 
-Member IDs come from a reserved range (``MEMBERS``), so any leader knows which nodes it may remove. Nodes do not record
-a member's incarnation, the random ID of its data directory. A member that was removed while still running is added
-again when it returns. This is safe because it never voted. Until a member is removed, its ID is bound to its
-credential, and no other token can connect with that ID.
+The IDs of members come from a reserved range (``MEMBERS``), so every leader knows which nodes it may remove. The
+cluster records the ID of each voter's data directory, but it does not do so for members. If a member is removed while
+it is still running, it is simply added again when it reconnects. This is safe because a member never votes.
+
+Until a member is removed, its ID is tied to the credential with which it connected. A node with a different join token
+cannot use that ID.
 """
 
 from __future__ import annotations
@@ -37,7 +43,10 @@ log = Logger(namespace="relay.cluster.comers")
 POLL_INTERVAL_S: Final = 1.0
 FIRST: Final = 1
 LAG_MAX: Final = 100
-"""The lag, in entries, that still counts as caught up. There is always some lag while writes continue."""
+"""The number of committed entries that a member may have left to apply and still count as caught up.
+
+It is not zero because a member always lags slightly while writes continue.
+"""
 ENDED: Final = "the token (cluster.token) has expired: create a new one with `relay cluster token`"
 
 
@@ -53,7 +62,10 @@ def has_joined(groups: MultiRaft, slots: Sequence[int]) -> bool:
 
 
 class LearnerAdmission:
-    """Adds connected members as learners and removes absent ones, while this node leads ``group``."""
+    """Adds connected members to ``group`` as learners, and removes members that stay absent.
+
+    It acts only while this node is the group's leader.
+    """
 
     def __init__(self, group: RaftGroup, there: Callable[[], set[int]], absences: AbsenceTracker) -> None:
         self._group = group
@@ -120,7 +132,10 @@ class DynamicMembers:
         self._poller.clock = raft.reactor
 
     def start(self, registries: Sequence[IRegistry], port: int) -> None:
-        """Start discovery. A member searches for the configured nodes, which announce themselves at ``port``."""
+        """Start discovery.
+
+        On a member, this searches for the configured nodes. On a configured node, it announces the node's ``port``.
+        """
         self._registries = registries
         self._poller.start(POLL_INTERVAL_S).addErrback(lambda failure: log.failure("checking members failed", failure))
         for each in registries:
@@ -146,7 +161,9 @@ class DynamicMembers:
         return {node for node in self._raft.there() if node in MEMBERS}
 
     def check(self, hello: Hello) -> tuple[int, str] | None:
-        """Check a link against the rules for members and join tokens. Return ``(code, reason)`` to refuse it, or None.
+        """Check a peer's handshake message against the rules for members and join tokens.
+
+        Return None to accept the connection, or a ``(code, reason)`` pair to refuse it.
         """
         config, ticket = self._config, ticket_of(hello)
         if hello.node not in MEMBERS:
@@ -172,9 +189,10 @@ class DynamicMembers:
         self._holders[hello.node] = ticket_of(hello)
 
     def learn(self, known: Mapping[int, PathAdvertisement]) -> None:
-        """Handle the nodes that peers advertise.
+        """Handle an update to the list of nodes that peers have advertised.
 
-        If this node is a non-voting member, it dials them. If it is a configured node, it admits them.
+        If this node is a non-voting member, it connects to those nodes. If it is a configured node, it checks whether
+        any new members should be added as learners.
         """
         if not self._config.is_member:
             if self._admission is not None:

@@ -3,8 +3,9 @@
     token    relay-member.END.ID.KEY            END is a Unix time; ID is 8 random hexadecimal digits
     KEY      HMAC-SHA-256(secret, "member token END ID" · cluster name), in hexadecimal
 
-The member uses KEY as its secret, and lists ``token END ID`` among the features of its hello. Nodes that have the
-cluster secret derive KEY from that. The handshake authenticates the hello, so END cannot be altered.
+The joining node uses KEY in place of the cluster secret. In its handshake message (the "hello"), it includes the string
+``token END ID`` in the list of features. A node that has the cluster secret can compute KEY from that string. The
+handshake authenticates the whole hello, so the expiry time cannot be altered.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class JoinTokenClaims(NamedTuple):
 
     @property
     def feature(self) -> str:
-        """The claims as a feature string for the hello."""
+        """The claims in the form ``token END ID``, as they appear in the handshake's list of features."""
         return f"token {self.ends_s} {self.id}"
 
     def key(self, secret: bytes, cluster: str) -> bytes:
@@ -51,7 +52,7 @@ def read_token(token: str) -> tuple[JoinTokenClaims, bytes]:
 
 
 def ticket_of(hello: Hello | None) -> JoinTokenClaims | None:
-    """Return the token claims in ``hello``, or None if it has none."""
+    """Return the join token claims in the handshake message ``hello``, or None if it contains none."""
     for feature in () if hello is None else hello.features:
         if found := _FEATURE.fullmatch(feature):
             return JoinTokenClaims(int(found[1]), found[2])

@@ -6,9 +6,10 @@
     a node that connects by itself ─ its address ─▶ │  └─ absent for ``forget_s`` ─▶ removed
     a hub that another node advertises ───────────▶ │
 
-Up to ``direct_max`` nodes form a full mesh. A hub is a node that links to every other node. Once the mesh is full, new
-nodes link only to the hubs, if there are any. Their messages are forwarded by
-``relay.cluster.routing.multihop.router``. Existing links are left in place.
+As long as there are at most ``direct_max`` nodes, each node connects to every other node, forming a full mesh. Beyond
+that size, a new node connects only to the hubs, provided that there are any. A hub is a node that always connects to
+all other nodes. ``relay.cluster.routing.multihop.router`` forwards messages between nodes that have no direct link.
+Existing links are kept when the mesh reaches its limit.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ from relay.util.log_throttle import LogThrottle
 log = Logger(namespace="relay.cluster.mesh")
 
 PROBE_S: Final = 5.0
-"""The timeout for a newly discovered address to complete a handshake."""
+"""How long the node at a newly discovered address may take to complete a handshake."""
 REPEAT_S: Final = 60.0
 
 
 class DialBackTransport(TcpTransport):
-    """A transport that can dial a peer that advertises only a port.
+    """A transport that can connect back to a peer that has advertised only its port.
 
     It takes the host from the source address of the peer's incoming connection.
     """
@@ -52,15 +53,15 @@ class DialBackTransport(TcpTransport):
         self._accepted = self.incoming  # the incoming links of the transport that owns the port
 
     def also(self, other: DialBackTransport) -> None:
-        """Also accept links for ``other``, a transport with a different purpose."""
+        """Also accept incoming links for the transport ``other``, so that two kinds of traffic can share one port."""
         self.others[other.purpose] = other
         other._accepted = self.incoming
 
     def there(self) -> set[int]:
         """Return the nodes that have links in both directions.
 
-        The outgoing link alone proves little: if a host vanishes, that link stays up until TCP times out. The incoming
-        link is aborted when it goes silent.
+        An outgoing link alone does not show that a node is alive. If the node's host disappears, that link stays open
+        until TCP times out. An incoming link, by contrast, is closed when nothing arrives on it for a while.
         """
         incoming_nodes = {link.node for link in self._accepted if link.purpose == self.purpose and not link.ended}
         return {node for node in incoming_nodes if self.stands(node)}
@@ -80,7 +81,10 @@ class DialBackTransport(TcpTransport):
         super()._came(link, hello)
 
     def point(self, node: int, address: str) -> None:
-        """Add ``node``, or change its address if it is unreachable at the current one."""
+        """Start dialling ``node`` at ``address``.
+
+        If the node is already being dialled, its address is changed only if it is unreachable at the current address.
+        """
         self.add(node, address)
         if self.dialers[node].absent:
             self.dialers[node].address = address
@@ -109,7 +113,10 @@ class AbsenceTracker:
         self._since: dict[int, float] = {}
 
     def overdue(self, away: Iterable[int]) -> list[int]:
-        """Record the nodes that are absent now, and return those continuously absent for more than ``forget_s``."""
+        """Record that the nodes in ``away`` are currently absent.
+
+        Return the nodes that have been absent without interruption for more than ``forget_s`` seconds.
+        """
         now = self._now_s()
         self._since = {node: self._since.get(node, now) for node in away}
         return [node for node, since in self._since.items() if now - since > self._forget_s]
@@ -173,7 +180,8 @@ class PeerFinderOptions:
 
     Attributes:
         nodes_max: The maximum number of nodes to dial.
-        direct_max: The size of the full mesh. On a hub, this is greater than ``nodes_max``.
+        direct_max: The number of nodes up to which all nodes connect directly to each other. A hub connects to every
+            node, so on a hub this is greater than ``nodes_max``.
         forget_s: The time after which an absent node is no longer dialled.
     """
 
@@ -183,7 +191,10 @@ class PeerFinderOptions:
 
 
 class PeerFinder:
-    """Decides which discovered nodes this node dials. Nodes for which ``stays`` returns True are never removed."""
+    """Decides which discovered nodes this node dials.
+
+    Absent nodes are eventually dropped, except those for which the function ``stays`` returns True.
+    """
 
     def __init__(
         self,
@@ -206,7 +217,7 @@ class PeerFinder:
 
     @property
     def crowded(self) -> bool:
-        """Whether the full mesh has reached its size limit, so that new links go only to hubs."""
+        """Whether this node knows of at least ``direct_max`` others. New links are then made only to hubs."""
         return len(self._known.keys() | self._links.dialers.keys()) >= self._options.direct_max
 
     def stop(self) -> None:

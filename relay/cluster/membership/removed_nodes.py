@@ -8,11 +8,12 @@
        │                                                       ▼
        └──────────── in a configuration again ─────────── dialled while it has an incoming link to this node
 
-A node that was never a member is left alone, because it may become one. After a restart, former members are known from
-the list of founders, the log and the snapshot.
+This node keeps dialling a node that has never been a member, because that node may be about to join. After a restart,
+former members are identified from the list of founding voters, the log and the snapshot.
 
-A dropped node that requests a vote or sends entries may have been added back by a log entry that this node has not
-received yet. It is therefore dialled again. Otherwise this node could not respond and might never catch up.
+Sometimes a dropped node requests a vote or sends entries. It may have been added back by a log entry that this node has
+not received yet. This node therefore dials it again. Otherwise this node could not respond, and might never receive
+that entry.
 """
 
 from __future__ import annotations
