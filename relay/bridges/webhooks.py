@@ -13,9 +13,10 @@
 
     {"id": ID, "webhook": NAME, "events": [{"id", "event", "realm", "at", …}, …]}
 
-``v1`` is the HMAC-SHA256 of ``t``, a dot and the body, keyed with the secret. A 2xx response acknowledges the events;
-any other response, or a timeout, causes a retry. An event's ``id`` is unique and stable across attempts. A delivery's
-ID is derived from its events, so it is stable as long as they stay in one batch.
+``v1`` is the HMAC-SHA256 of the string ``t.BODY``, where ``t`` is the timestamp. The key is the webhook's secret. A 2xx
+response acknowledges the events; any other response, or a timeout, causes a retry. An event's ``id`` is unique and
+stable across attempts. The delivery ID is derived from the events in the request, so a retry has the same delivery ID
+as long as it contains the same events.
 
 A circuit breaker protects failing receivers::
 
@@ -57,15 +58,16 @@ from relay.wire.names import matches
 log = Logger()
 
 ANSWER_BYTES_MAX: Final = 65_536
-"""The response body is ignored, and is cut off at this size. Only the status matters."""
+"""The maximum number of bytes to read from a response body. The body is ignored, because only the status matters."""
 RETRY_AFTER_S_MAX: Final = 3600.0
-"""The longest ``Retry-After`` that is honoured, even if ``retry_s_max`` is shorter."""
+"""The longest ``Retry-After`` delay that is honoured. Such a delay may exceed the webhook's ``retry_s_max``."""
 UNAVAILABLE: Final = frozenset((429, 502, 503, 504))
-"""Statuses that describe the receiver's state and not the events, so splitting the batch would not help."""
+"""The statuses that indicate a problem with the receiver and not with the events, so the batch is not split."""
 REFUSALS_MAX: Final = 12
 """The number of consecutive rejections after which the receiver is considered down.
 
-Finding one bad event by repeatedly halving a batch of a thousand causes fewer rejections than this.
+A single bad event must not trigger this. The limit is therefore higher than the number of rejections that it takes to
+isolate one event by repeatedly halving a batch of a thousand.
 """
 DELIVERY_ID_DIGITS: Final = 32
 ID_BYTES: Final = 9
@@ -94,7 +96,7 @@ class WebhookSender:
         self._running = False
         self._refusals = 0
         self._pauses = 0
-        """Consecutive pauses since the receiver went down, or 0 while it is up."""
+        """The number of times that sending has been paused since the receiver went down, or 0 while it is up."""
         self._pause: TimerCall | None = None
         self._paused_until = 0.0
         self._probe_new = False
@@ -255,7 +257,10 @@ class WebhookSender:
 
 
 class WebhookDispatcher(Service):
-    """Routes lifecycle events to all of a node's webhooks. ``agent`` lazily provides Twisted's HTTP client."""
+    """Routes lifecycle events to all of a node's webhooks.
+
+    ``agent`` is a function that returns Twisted's HTTP client, so that the client is created only when it is needed.
+    """
 
     def __init__(
         self,
@@ -280,7 +285,10 @@ class WebhookDispatcher(Service):
         self._prefix = random_bytes(ID_BYTES).hex()
         self._count = 0
         self.on_post: Callable[[str, list[bytes]], RequestSpan | None] | None = None
-        """While tracing is enabled, starts a span for each request, given the webhook's name and the events."""
+        """A function that starts the tracing span of a request, given the webhook's name and the events.
+
+        It is set only while tracing is enabled.
+        """
         self._hooks: dict[tuple[str, str], WebhookSender] = {}
         self.reconfigure(configs)
 
@@ -343,7 +351,7 @@ def signature(secret: bytes, stamp: int, body: bytes) -> str:
 
 
 def _lane(occurrence: LifecycleEvent) -> str:
-    """Return the event's ordering key: its channel, or else its session, or else its user."""
+    """Return the event's ordering key: its channel if it has one, otherwise its session, otherwise its user."""
     if occurrence.channel:
         return occurrence.channel
     return SESSION_PREFIX + occurrence.session if occurrence.session else USER_PREFIX + occurrence.user

@@ -1,4 +1,7 @@
-"""Bridges to message brokers, which can act as sources, as sinks, or as the bus between nodes.
+"""Bridges to message brokers.
+
+A source reads records from a broker into relay, and a sink writes relay's messages to a broker. A broker can also serve
+as the bus that carries messages between relay nodes.
 
 ::
 
@@ -7,7 +10,8 @@
     queue ────────────────────┘
     node ─▶ BusTransport ─▶ IBus ─▶ broker ─▶ IBus ─▶ BusTransport ─▶ node     bus_transport, bus
 
-Each broker has a module (``kafka``, ``nats``, ``rabbitmq``, ``mqtt``, ``redis``) with whichever of ``Reader``,
-``Writer`` and ``Bus`` it supports; see ``interfaces``. Each of those objects is one connection and never retries.
-Timeouts, backoff and reconnection are in ``reconnect``, and the search for the record at fault in ``batches``.
+Each broker has its own module: ``kafka``, ``nats``, ``rabbitmq``, ``mqtt`` or ``redis``. The module defines the classes
+``Reader``, ``Writer`` and ``Bus``, or as many of them as the broker supports (see ``interfaces``). An instance of these
+classes represents one connection, and never retries. The module ``reconnect`` adds timeouts, backoff and reconnection.
+When a broker rejects a whole batch, ``batches`` finds the record that caused the rejection.
 """

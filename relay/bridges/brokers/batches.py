@@ -1,4 +1,4 @@
-"""Handles the records of a batch individually, for brokers that only accept, reject or acknowledge them together."""
+"""Derives a result for each record when a broker accepts, rejects or acknowledges only whole batches."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ Write = Callable[[Sequence[BrokerRecord]], Awaitable[list[RecordRejection | None
 
 
 async def write_isolating(write: Write, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-    """Write records and return a result for each, so that a record is only ever rejected for a fault of its own.
+    """Write records and return a result for each, so that one bad record does not cause others to fail.
 
-    Records that were rejected collectively are written again in halves, until each has succeeded or has failed on its
-    own. If the broker may have stored them, they are written one at a time instead, which duplicates each at most once.
+    If the broker rejects several records together, they are split into halves and written again. This repeats until
+    each record has either succeeded or failed on its own. If the broker may have stored the records despite the
+    rejection, they are rewritten one at a time instead, so that each is duplicated at most once.
 
-    Once a record has to wait, later records with its topic and key are not written again, so they cannot overtake it.
+    If a record fails temporarily, later records with the same topic and key are not rewritten. They receive the same
+    temporary failure, which keeps them in order.
     """
     results = await write(records)
     waiting: dict[tuple[str, str], RecordRejection] = {}
@@ -46,7 +48,7 @@ async def write_isolating(write: Write, records: Sequence[BrokerRecord]) -> list
 
 
 class OrderedAcks(Generic[K]):
-    """Tracks unacknowledged records for a broker that must get acknowledgements in the order of delivery."""
+    """Tracks unacknowledged records for a broker that requires them to be acknowledged in the order of delivery."""
 
     def __init__(self) -> None:
         self._finished: dict[K, bool] = {}

@@ -45,7 +45,10 @@ class BusConnection(ReconnectingService):
         self._poll_loop.clock = site.reactor
 
     async def serve(self) -> None:
-        """Connect and carry packets. The connection has failed if this node's own heartbeats stop coming back."""
+        """Connect to the broker, and exchange packets until the connection fails.
+
+        A node receives its own heartbeats from the bus. If they stop arriving, the connection is treated as failed.
+        """
         clock, timeout_s = self.site.reactor, self.site.broker.timeout_s
         bus: IBus
         async with self.connected(lambda site: self._module.Bus(site, self.links.node, self._on_packet)) as bus:

@@ -1,4 +1,6 @@
-"""Reliable, ordered links between nodes over a bus that may lose, duplicate and delay packets. It does no I/O.
+"""Reliable, ordered links between nodes over a bus that may lose, duplicate and delay packets.
+
+This module does no I/O. Every packet has the following layout, and is one of five kinds:
 
 ::
 
@@ -7,14 +9,16 @@
     HERE    broadcast heartbeat                 STATE   to one node: the header only
     BYE     broadcast on shutdown               PART    to one node: a fragment of a frame; LAST: its final fragment
 
-``mine`` is a new number that a node picks each time it discovers a peer, and ``yours`` is the peer's number, if known.
-The pair identifies a link. The link is up once the peer has echoed the pair, and it ends when either number changes.
-Packets from an earlier link are therefore ignored, and both ends agree on what was lost.
+A link is the logical connection between two nodes, and is identified by a pair of numbers. Each time a node discovers a
+peer, it picks a new number and sends it in the field ``mine``. It repeats the peer's number in the field ``yours``,
+once it knows that number. The link is up when the peer has sent back the same pair, and it ends when either number
+changes. Packets from an earlier link are therefore ignored, and both ends agree on which data was lost.
 
-Fragments are numbered (``sent``) and buffered until acknowledged (``received``). A receiver that detects a gap reports
-the sender's current ``round`` in ``again``. The sender then starts a new round from the first missing fragment. There
-are no timer-based retransmissions, so a slow broker receives no extra load. Data sent during a broker outage is
-delivered afterwards, unless the link has timed out.
+The sender numbers its fragments in the field ``sent``, and buffers them until the peer acknowledges them in the field
+``received``. Retransmission works in rounds, and each packet carries the sender's current ``round``. If the receiver
+detects a gap, it copies that round number into the field ``again`` of its reply. The sender then starts a new round,
+and resends everything from the first missing fragment. Nothing is retransmitted because of a timeout, so a slow broker
+receives no extra load. Data that is sent during a broker outage is delivered afterwards, unless the link has timed out.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ from relay.interfaces import IRaftReceiver, IRaftTransport
 HERE, BYE, STATE, PART, LAST = range(1, 6)
 _HEAD: Final = Struct(">BQIIIIQQ")
 PIECE_BYTES_MAX: Final = 256 << 10
-"""Well below the default message size limit of NATS and Kafka, which is 1 MB."""
+"""The maximum size of a fragment. It is well below the default message size limit of NATS and Kafka, which is 1 MB."""
 PACKET_BYTES_MAX: Final = PIECE_BYTES_MAX + _HEAD.size
 
 
@@ -92,7 +96,7 @@ class BusTransport:
         self._link_count = 0
 
     def use(self, receiver: IRaftReceiver) -> None:
-        """Set the receiver of link events and frames. Call this first."""
+        """Set the receiver of link events and frames. Call this before any other method."""
         self._receiver = receiver
 
     def look(self) -> None:
@@ -105,7 +109,7 @@ class BusTransport:
                 self._transmit(link, STATE, link.sent)
 
     def acknowledge(self) -> None:
-        """Send an acknowledgement to every peer that is owed one."""
+        """Send an acknowledgement to every peer from which unacknowledged data has arrived."""
         for link in self._links.values():
             if link.owes:
                 self._transmit(link, STATE, link.sent)
@@ -162,7 +166,7 @@ class BusTransport:
         return 0 if link is None else link.kept_bytes
 
     def drop(self, node: int) -> None:
-        """Close the link to ``node``. Its next packet starts a new link."""
+        """Close the link to ``node``. The next packet from that node starts a new link."""
         link = self._links.pop(node, None)
         if link is not None and link.up:
             self._receiver.unlinked(node)

@@ -66,7 +66,7 @@ class WorkerThread:
     def call(self, function: Callable[[], T], last: bool = False) -> Deferred[T]:
         """Run ``function`` in the thread. If ``last`` is true, the thread exits afterwards.
 
-        Cancelling stops the wait for the result, but does not interrupt the function.
+        Cancelling the returned Deferred stops the wait for the result, but does not interrupt the function.
         """
         result: Deferred[T] = Deferred()
         self._work.put((function, result, last))

@@ -1,11 +1,14 @@
-"""Runs a source on one node at a time, for brokers that cannot safely share it between nodes.
+"""Runs a source on only one node at a time, for brokers that cannot safely divide its messages among nodes.
 
-An MQTT broker keeps assigning a share of the messages to a subscriber that is offline, so a shared subscription loses
-the share of every node that crashes or is removed. Instead, all nodes use one session, which outlives each of them.
+A source reads messages from a broker into relay. With MQTT, the obvious way to run it on several nodes would be a
+shared subscription. However, the broker continues to assign messages to subscribers that are offline. The messages
+assigned to a node that has crashed or been removed would be lost. Instead, all nodes take turns using a single MQTT
+session, which persists when any of them goes away.
 
-The broker ensures that only one node is connected, by closing the older of two connections with the same client ID.
-The connected node announces itself to the others, which stand by until it withdraws or is lost. Nodes that cannot reach
-each other take the session from one another in turn, which duplicates messages but loses none.
+The broker ensures that only one node is connected, by closing the older of two connections with the same client ID. The
+connected node tells the other nodes that it is connected. They stand by until it reports that it has disconnected, or
+until it becomes unreachable. If the nodes cannot reach each other, they repeatedly take the session away from one
+another. That duplicates messages, but does not lose any.
 """
 
 from __future__ import annotations
@@ -23,16 +26,23 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
 
 REALM: Final = "$bridges"
-"""The realm in which the connected node announces itself as a provider. Clients cannot provide ``$`` names."""
-DRAIN_S_MAX: Final = 60.0
-"""The longest total wait for messages from a node's former session.
+"""The realm in which the connected node announces itself, by registering as the provider of a procedure.
 
-A backlog arrives without waiting. The limit only ends a session that has a subscription which relay does not know.
+Clients cannot imitate the announcement, because they cannot provide procedures whose names start with ``$``.
+"""
+DRAIN_S_MAX: Final = 60.0
+"""The maximum total time to wait for messages while emptying the session that a node formerly used on its own.
+
+Messages that are already queued arrive without any waiting. The limit matters only if the session has a subscription
+that relay does not know about, and that keeps receiving new messages.
 """
 
 
 class ExclusiveSource(Source):
-    """A source that reads only while no other node does. ``module`` must also provide ``FormerSession``."""
+    """A source that reads only while no other node is reading.
+
+    The broker's ``module`` must also provide ``FormerSession``.
+    """
 
     def __init__(self, config: SourceConfig, site: ConnectionParams, module: Any, take: Take, hub: Hub) -> None:
         super().__init__(config, site, module, take)
@@ -67,9 +77,9 @@ class ExclusiveSource(Source):
         self._hub.directory.providers_changed(REALM, self._procedure, int(connected), "single")
 
     async def _drain_former_session(self) -> None:
-        """Deliver what is left in the session that this node had to itself, if there is one, and delete that session.
+        """Empty and delete the session that this node used before it began to share one, if that session exists.
 
-        The common session is subscribed by now, so no message can fall between the two.
+        The shared session already has its subscription at this point, so no message is missed during the switch.
         """
         if self._drained:
             return

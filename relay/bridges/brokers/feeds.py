@@ -1,6 +1,7 @@
 """Feeds, which supply the records that a sink writes to a broker.
 
-Publications and events are read from an outbox, and queue messages from a relay queue.
+``OutboxFeed`` reads publications and lifecycle events from a durable outbox. ``QueueFeed`` reads messages from one of
+relay's queues.
 """
 
 from __future__ import annotations
@@ -58,8 +59,8 @@ class OutboxFeed:
     def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
         """Record the results of a batch.
 
-        If a record must be retried, the records that follow it are sent again too, even if the broker accepted them.
-        This preserves their order.
+        If a record must be retried, the later records with the same topic and key are sent again too, even if the
+        broker accepted them. This preserves their order.
         """
         group, self._group = self._group, None
         assert group is not None
@@ -88,8 +89,8 @@ class OutboxFeed:
 class QueueFeed:
     """Feeds a sink by consuming a queue.
 
-    It consumes only while the broker is connected and this node is the queue's leader. ``ring`` is called whenever a
-    message arrives.
+    It consumes only while the broker is connected and this node is the queue's leader. The callback ``ring`` is called
+    whenever a message arrives.
     """
 
     def __init__(
@@ -120,8 +121,8 @@ class QueueFeed:
     def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
         """Report the results of a batch to the queue.
 
-        A message that can never be sent becomes a dead letter of the queue, unless it was written to the broker's
-        dead-letter topic.
+        A message that can never be sent is normally written to the broker's dead-letter topic. If there is no such
+        topic, or that write failed permanently, the message is moved to the dead letters of relay's queue.
         """
         out, self._out = self._out, []
         consumer = self._present()

@@ -1,6 +1,7 @@
-"""Remembers the topics that sources used to have, so that their subscriptions and bindings can be removed.
+"""Remembers the topics from which each source used to read, so that the old subscriptions can be removed.
 
-MQTT sessions and RabbitMQ queues keep these in the broker, and neither protocol can list them.
+An MQTT broker stores a source's subscriptions, and RabbitMQ stores its bindings, even after the source's configuration
+has changed. Neither protocol offers a way to list them, so relay keeps its own record.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ from relay.util.atomic_write import atomic_write
 log = Logger(namespace="relay.bridges.brokers")
 
 FILE: Final = "source-topics.json"
-"""Maps the name of each source to its recent ``[exchange, topic]`` pairs, oldest first."""
+"""The file that maps the name of each source to its recent ``[exchange, topic]`` pairs, oldest first."""
 TOPICS_MAX: Final = 16
 
 
 def record_topics(data: Path, sources: Sequence[Source]) -> dict[str, tuple[Binding, ...]]:
-    """Record the topics of ``sources`` in the data directory, and return the former topics of each by name.
+    """Record the topics of ``sources`` in the data directory, and return their former topics by source name.
 
-    A file that cannot be read or written is logged and does not keep the node from starting.
+    If the file cannot be read or written, the error is logged and the node still starts.
     """
     file = data / FILE
     known: dict[str, list[Binding]] = {}

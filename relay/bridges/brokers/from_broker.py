@@ -1,4 +1,4 @@
-"""Converts broker records into publications, queue messages or pushes to users."""
+"""Converts records from a message broker into publications, queue messages or direct messages to users."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ class RecordImporter:
     def take(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object] | None:
         """Deliver a record. If ``keyed`` is true, duplicates are detected by the record's ID.
 
-        Return a Deferred if the message has to be stored, otherwise None. Errors are ``RelayError``, and are either
-        raised or reported through the Deferred.
+        Return a Deferred if the message has to be stored, and otherwise None. A failure is a ``RelayError``, which is
+        either raised immediately or reported through the Deferred.
         """
         config = self._config
         facts = TemplateContext({"topic": record.topic, "key": record.key}, record.headers, record.value)
@@ -107,7 +107,8 @@ class RecordImporter:
         """Derive an idempotency key from the source name and the record ID.
 
         The source name is included because two sources may route the same record to one destination. The result cannot
-        collide with the key of a message that a client enqueued, because such keys always contain a newline.
+        collide with the key of a message that a client enqueued, because client keys always contain a newline and this
+        key never does.
         """
         return _short(f"{self._config.name}/{record.id}".replace("\n", " ")) if record.id else ""
 

@@ -39,7 +39,7 @@ class BrokerRecord(msgspec.Struct, array_like=True):
 
     Attributes:
         id: An ID that stays the same on redelivery, or "" if the broker provides none.
-        place: The reader's handle for acknowledging the record.
+        place: A value that the reader needs in order to acknowledge the record, such as an offset or a delivery tag.
     """
 
     topic: str
@@ -56,9 +56,10 @@ class RecordRejection:
     """The broker's rejection of a record.
 
     Attributes:
-        final: No retry or operator action can help.
-        collective: The fault may lie with another record of the same write, unless this was the only one.
-        maybe_stored: The broker may have stored the record nevertheless.
+        final: Whether the rejection is permanent, so that neither a retry nor an operator's action can help.
+        collective: Whether the broker rejected the write as a whole. If the write had several records, another record
+            may be the cause.
+        maybe_stored: Whether the broker may have stored the record despite the rejection.
     """
 
     why: str
@@ -72,11 +73,11 @@ class ConnectionParams:
     """The parameters for one broker connection.
 
     Attributes:
-        name: The name of the route or the bus.
+        name: The name of the route (a source or a sink) or of the bus.
         node: An ID that is unique to this node and stable across restarts.
         several: Whether other nodes run the same routes.
         attempt: The number of earlier connection attempts.
-        former: What a source subscribed to before its configuration changed.
+        former: The exchanges and topics to which a source subscribed before its configuration changed.
     """
 
     reactor: Any
@@ -116,15 +117,19 @@ class IBrokerConnection(Interface):
 class IReader(IBrokerConnection):
     """Reads records from a broker. Constructed as ``Reader(site, source)``.
 
-    If the broker stores messages, records that were read but not passed to ``done`` are redelivered to this node or
-    another. Until the connection closes, the reader keeps the broker from redelivering them, as far as it can.
+    A broker that stores messages redelivers any record that was read but not passed to ``done``, either to this node or
+    to another. While its connection is open, the reader tries to prevent the redelivery of records that are still being
+    processed.
     """
 
     def read() -> Awaitable[list[BrokerRecord]]:
         """Return up to ``batch_max`` records, or an empty list after ``IDLE_S``."""
 
     def done(records: Sequence[BrokerRecord]) -> Awaitable[None]:
-        """Acknowledge some records, in any order. All must be acknowledged before the next ``read``."""
+        """Acknowledge some records, in any order.
+
+        Every record from one ``read`` must be acknowledged before ``read`` is called again.
+        """
 
 
 class IWriter(IBrokerConnection):
@@ -142,8 +147,8 @@ class IWriter(IBrokerConnection):
 class IBus(IBrokerConnection):
     """Carries packets between nodes. Constructed as ``Bus(site, number, heard)``.
 
-    ``heard(packet)`` receives packets addressed to ``number`` or ``ALL``. Packets may be lost or duplicated, and those
-    from one sender are usually in order.
+    ``number`` is this node's address on the bus. The callback ``heard(packet)`` receives the packets that are addressed
+    to ``number`` or to ``ALL``. Packets may be lost or duplicated. The packets from one sender usually arrive in order.
     """
 
     def say(to: int, packet: bytes) -> None:
@@ -161,8 +166,8 @@ class BrokerType:
     """Describes a kind of broker.
 
     Attributes:
-        needs: The module that must be importable.
-        extra: The package extra that installs it.
+        needs: The Python module of the client library, which must be installed.
+        extra: The optional extra of the relay package that installs the client library.
         separator: The separator between segments of a topic.
         forbidden: Characters that may not appear in a topic.
         exclusive: Whether only one node at a time may run a source.
@@ -187,5 +192,5 @@ KINDS: Final = {
 
 
 def module_of(kind: str) -> Any:
-    """Import a broker's module, and with it the client library, on first use."""
+    """Import and return the module for a kind of broker. This also imports the broker's client library."""
     return import_module(f"relay.bridges.brokers.{kind}")

@@ -1,4 +1,7 @@
-"""The Kafka bridge, built on confluent-kafka (librdkafka). Its calls block, so each connection has a thread."""
+"""The Kafka bridge, built on confluent-kafka (librdkafka).
+
+The library's calls block, so each connection has its own thread.
+"""
 
 from __future__ import annotations
 
@@ -39,19 +42,25 @@ SESSION_MS_MIN: Final = 6000
 """The shortest session timeout that brokers accept."""
 BUS_RETENTION_MS: Final = 600_000
 BATCH_BYTES: Final = 900_000
-"""The most that is handed to librdkafka at once. It is below the size at which librdkafka starts a second batch."""
+"""The maximum number of bytes to pass to librdkafka at once.
+
+This is below the size at which librdkafka would split the records into two batches.
+"""
 RECORD_OVERHEAD_BYTES: Final = 40
 PERMANENT_ERRORS: Final = frozenset((KafkaError.TOPIC_EXCEPTION, KafkaError._INVALID_ARG))
 BATCH_ERRORS: Final = frozenset(
     (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE, KafkaError.INVALID_RECORD)
 )
-"""Errors that the broker reports for a whole record batch. They are permanent for a record that was sent alone."""
+"""Errors that the broker reports for a whole record batch.
+
+If the batch contained only one record, that record is rejected permanently.
+"""
 TEMPORARY_ERRORS: Final = frozenset(
     (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 )
 """Errors that affect a single topic."""
 REJECTIONS: Final = PERMANENT_ERRORS | BATCH_ERRORS | TEMPORARY_ERRORS
-"""Any other error is a connection failure."""
+"""The errors that mean that a record was rejected. Any other error is treated as a connection failure."""
 UNSENT: Final = RecordRejection("another record of its batch was rejected", collective=True)
 LOST: Final = frozenset((KafkaError._ALL_BROKERS_DOWN, KafkaError._AUTHENTICATION, KafkaError._SSL, KafkaError._FATAL))
 REBALANCED: Final = frozenset(
@@ -141,15 +150,18 @@ def wrong_options(options: dict[str, str]) -> str:
 def _end(producer: Any) -> None:
     """Discard a producer's pending messages and stop its threads.
 
-    Otherwise it would keep reconnecting until garbage collection, and its messages could arrive after those of the next
-    connection.
+    Without this, the producer would keep reconnecting until it is garbage-collected. Its messages could then arrive
+    after those that the next connection sends.
     """
     producer.purge()
     producer.close()
 
 
 def _batch(consumer: Any, batch_max: int, wait_s: float = POLL_S) -> list[Any]:
-    """Return the available messages as soon as there is one. ``consume`` alone would wait for a full batch."""
+    """Wait for the first message, and return it with any others that are already available.
+
+    Calling ``consume`` by itself would wait for a full batch.
+    """
     first = consumer.poll(wait_s)
     if first is None:
         return []
@@ -164,8 +176,8 @@ def _batch(consumer: Any, batch_max: int, wait_s: float = POLL_S) -> list[Any]:
 class Reader(_Client):
     """Reads as a member of the consumer group ``GROUP-SOURCE``.
 
-    Kafka expels a member that stops polling. While a batch waits, the reader therefore pauses its partitions and keeps
-    polling, which also lets the group rebalance.
+    Kafka removes a consumer from its group if it stops polling. If relay takes a long time to process a batch, the
+    reader therefore pauses its partitions and continues to poll. This also allows the group to rebalance.
     """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
@@ -177,7 +189,7 @@ class Reader(_Client):
         self._keepalive: LoopingCall | None = None
         self._paused: set[tuple[str, int]] = set()
         self._early: list[Any] = []
-        """Messages from partitions that were assigned while a batch waited, before they could be paused."""
+        """Messages that arrived while the reader was paused, from partitions that had only just been assigned to it."""
 
     async def open(self) -> None:
         await self._call(self._open_there)
@@ -219,9 +231,10 @@ class Reader(_Client):
         self._consumer.subscribe([self._config.topic], **callbacks)
 
     def _pin_start_there(self, consumer: Any, partitions: list[Any]) -> None:
-        """Commit the current end of each partition that has no committed offset.
+        """For each partition that has no committed offset, commit the offset at which it currently ends.
 
-        Otherwise "latest" would apply again after a restart or a rebalance, and skip what has arrived in the meantime.
+        Without a committed offset, the start position "latest" would be applied again after a restart or a rebalance.
+        The messages that arrived in the meantime would be skipped.
         """
         timeout_s = self._params.broker.timeout_s
         fresh = [each for each in consumer.committed(partitions, timeout_s) if each.offset < 0] if partitions else []
@@ -251,7 +264,11 @@ class Reader(_Client):
             self._error = self._error or str(error)
 
     def _commit_there(self, ends: dict[tuple[str, int], int]) -> None:
-        """Commit offsets. Those of revoked partitions are left out: their new owner rereads them with the same IDs."""
+        """Commit offsets for the partitions that are still assigned to this reader.
+
+        If a partition has been reassigned, its new owner reads the records again. They have the same IDs, so they can
+        be deduplicated.
+        """
         assigned = {(each.topic, each.partition) for each in self._consumer.assignment()}
         try:
             if offsets := [TopicPartition(*where, end) for where, end in ends.items() if where in assigned]:
@@ -279,7 +296,8 @@ def _record(message: Any) -> BrokerRecord:
 class Writer(_Client):
     """An idempotent producer with ``acks=all``. It partitions keys in the same way as the Java client.
 
-    Each partition has at most one record batch in flight, so that no record overtakes a batch that is rejected.
+    At most one batch of records is in flight for each partition. If that batch is rejected, no later record can have
+    been stored ahead of it.
     """
 
     blocked = ""
@@ -367,7 +385,7 @@ class Writer(_Client):
 
 
 def _parts(records: Sequence[BrokerRecord]) -> Iterator[Sequence[BrokerRecord]]:
-    """Split records into runs of at most ``BATCH_BYTES``. A larger record is a run of its own."""
+    """Split records into consecutive groups of at most ``BATCH_BYTES``. A larger record gets a group of its own."""
     start = total = 0
     for at, each in enumerate(records):
         text = "".join([each.key, *each.headers, *each.headers.values()])

@@ -1,4 +1,7 @@
-"""The bridge to an external MQTT 5 broker, built on paho-mqtt. Its I/O thread passes events to the reactor."""
+"""The bridge to an external MQTT 5 broker, built on paho-mqtt.
+
+The library's I/O thread passes events to the reactor.
+"""
 
 from __future__ import annotations
 
@@ -45,15 +48,19 @@ PERMANENT_ERRORS: Final = (0x81, 0x90, 0x95, 0x99)
 REJECTIONS: Final = (*PERMANENT_ERRORS, 0x82, 0x87)
 """The reason codes with which a broker disconnects a client because of one message.
 
-A protocol error (0x82) and a missing permission (0x87) may end with a change in the broker, so the message waits.
+A protocol error (0x82) or a missing permission (0x87) can be fixed by reconfiguring the broker, so a message that is
+rejected with these codes is retried later.
 """
 _MISPLACED_WILDCARD: Final = re.compile(r"[^/][+#]|\+[^/]|#.")
 _SHARED_PREFIX: Final = re.compile(r"^\$(share/[^/]+|queue)/")
-"""The part of a shared subscription that is not matched against topics. ``$queue`` is specific to EMQX."""
+"""Matches the prefix of a shared subscription, which is not part of the topic filter.
+
+``$queue`` is specific to EMQX.
+"""
 
 
 class _Client(Client):
-    """A paho client that uses ``tell`` to run its callbacks in the reactor thread."""
+    """A paho client whose callbacks run in the reactor thread. ``tell`` is the reactor's ``callFromThread``."""
 
     def __init__(
         self, name: str, tell: Callable[..., None], connected: Callable[..., None], answered: Callable[..., None],
@@ -73,8 +80,12 @@ class _Client(Client):
 class _Connection:
     """One connection to an MQTT broker.
 
-    ``came`` is called with incoming messages. ``answers`` maps packet IDs to the reason codes that the broker returned.
-    ``resumed`` says whether the broker had a session, and ``reason`` is the code with which it disconnected.
+    The callback ``came`` receives each incoming message.
+
+    Attributes:
+        answers: Maps packet IDs to the reason codes that the broker returned.
+        resumed: Whether the broker already had a session for this client.
+        reason: The reason code with which the broker closed the connection.
     """
 
     def __init__(
@@ -111,7 +122,7 @@ class _Connection:
         client._max_inflight_messages = getattr(self.welcome, "ReceiveMaximum", 0xFFFF)
 
     async def until(self, so: Callable[[], bool]) -> None:
-        """Wait until the predicate is true, checking it after each response."""
+        """Wait until the function ``so`` returns True. It is called again after each response from the broker."""
         self.check()
         if not so():
             self._waiting = so, (waiting := Deferred[None]())
@@ -177,7 +188,8 @@ class _Connection:
 class Reader:
     """Subscribes with QoS 1 in a persistent session. Several nodes take turns in one session; see ``exclusive``.
 
-    Messages that do not match the source's topic come from a former subscription, and are acknowledged and skipped.
+    A message that does not match the source's topic must come from a former subscription. It is acknowledged and
+    skipped.
     """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
@@ -261,7 +273,10 @@ class Reader:
 
 
 class FormerSession(Reader):
-    """Reads what is left in a node's own session, after the source has moved to the session that all nodes use."""
+    """Reads the remaining messages from a session that only this node used.
+
+    This is needed once, after a source has switched to the session that all nodes share.
+    """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
         super().__init__(attrs.evolve(site, several=False), config)
@@ -286,7 +301,7 @@ class FormerSession(Reader):
 
 @implementer(IWriter)
 class Writer:
-    """Publishes records with QoS 1. If the broker rejects one by disconnecting, the writer connects again."""
+    """Publishes records with QoS 1. If the broker rejects a record by disconnecting, the writer reconnects."""
 
     blocked = ""
 

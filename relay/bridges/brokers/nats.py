@@ -29,7 +29,7 @@ from relay.config.bridges import Route, Source
 KEY: Final = "relay-key"
 """The header that carries a record's key, since NATS messages have no key."""
 TOO_LARGE: Final = frozenset((10054, 10097))
-"""JetStream's error codes for a message, or its headers, exceeding the stream's limit."""
+"""The error codes with which JetStream reports that a message or its headers are too large."""
 EMPTY: Final = ("404", "408")
 """The statuses that end a pull request when no more messages are available."""
 CONSUMER_NOT_FOUND: Final = 10014
@@ -65,8 +65,9 @@ def _answer(came: NatsMessage, nobody: str) -> _Answer:
 class Reader:
     """Reads from NATS under the name ``GROUP-SOURCE``.
 
-    With JetStream, that is the name of a durable pull consumer. With core NATS, it is the name of a queue group. An
-    existing consumer keeps its settings, except for its filter, which follows the source's ``topic``.
+    With JetStream, that is the name of a durable pull consumer. With core NATS, it is the name of a queue group. If the
+    consumer already exists, its settings are left unchanged, except that its subject filter is set to the source's
+    ``topic``.
     """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
@@ -76,7 +77,7 @@ class Reader:
         self._nats = NatsProtocol(site, self._arrivals.lost)
         self._next = ""
         self._wanted = 0
-        """Messages that the outstanding pull request may still deliver."""
+        """The number of messages that the outstanding pull request may still deliver."""
         self._asked_at = 0.0
         self._pull = {"batch": config.batch_max, "expires": int(IDLE_S * NS / 2)}
         self._unacknowledged: set[str] = set()
@@ -226,9 +227,10 @@ class Writer:
         return None
 
     async def _await_responses(self, requests: list[Deferred[NatsMessage]]) -> None:
-        """Wait for the responses for half of ``timeout_s``, and check the connection if some are still missing.
+        """Wait up to half of ``timeout_s`` for the responses, then check the connection if any are missing.
 
-        A subject that has subscribers but no stream gets no response at all, which must not fail the other records.
+        A request gets no response at all if its subject has subscribers but no stream. That must not cause the other
+        records to fail.
         """
         over: Deferred[None] = Deferred()
 

@@ -21,7 +21,7 @@ _JWT: Final = re.compile(rb"BEGIN NATS USER JWT-+\s+([\w.=-]+)")
 def login_fields(file: str, nonce: str) -> dict[str, str]:
     """Return the fields of CONNECT that prove the identity in ``file``. Raises ``BrokerError``.
 
-    The file is read on every call, so that renewed credentials apply from the next connection on.
+    The file is read on every call, so renewed credentials are used for the next connection.
     """
     try:
         text = Path(file).read_bytes()

@@ -32,12 +32,12 @@ from relay.bridges.brokers.reconnect import ReceiveBuffer, log
 from relay.config.bridges import Route, Sink, Source
 
 KEY: Final = "relay-key"
-"""The header that carries a record's key. The routing key carries its topic."""
+"""The header that carries a record's key. The AMQP routing key is used for the record's topic."""
 SHORT_BYTES_MAX: Final = 255
 """Maximum length of a routing key or message ID."""
 PERSISTENT: Final = 2
 FRAME_OVERHEAD_BYTES: Final = 20
-"""What a content header frame needs in addition to the message's properties."""
+"""The number of bytes that a content header frame needs in addition to the message's properties."""
 ACCESS_REFUSED: Final = 403
 NOT_FOUND: Final = 404
 PRECONDITION_FAILED: Final = 406
@@ -49,7 +49,10 @@ QUEUE_ARGUMENTS: Final[dict[str, dict[str, object]]] = {
     "quorum": {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000},
 }
 BUS_QUEUE: Final = {"x-max-length-bytes": 64 << 20}
-"""Caps the queue so that a stalled node cannot fill the broker. ``BusTransport`` retransmits what is dropped."""
+"""The arguments of a node's bus queue. They limit its size, so that a stalled node cannot fill the broker.
+
+``BusTransport`` retransmits any packets that the broker drops.
+"""
 
 
 class _Denied(BrokerError):
@@ -63,10 +66,11 @@ class _Denied(BrokerError):
 class _Connection(Protocol):
     """One AMQP connection with one channel at a time.
 
-    ``lost(why)`` is called when either closes, unless the channel closes in answer to a request.
+    The callback ``lost(why)`` is called when the connection or the channel closes. It is not called if the broker
+    closes the channel in order to deny a request; that request raises ``_Denied`` instead.
 
     Attributes:
-        blocked: The resource alarm for which the broker has stopped reading, or "".
+        blocked: The reason why the broker is blocking publishers, such as low memory, or "".
     """
 
     def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda why: None) -> None:
@@ -103,7 +107,11 @@ class _Connection(Protocol):
         )
 
     async def attempt(self, tolerated: int, request: Callable[..., object], *given: object, **more: object) -> bool:
-        """Make a request as ``wait`` does. If it is denied with the code ``tolerated``, return False."""
+        """Make a request like ``wait``, and return whether it succeeded.
+
+        If the broker denies it with the error code ``tolerated``, reopen the channel and return False instead of
+        raising.
+        """
         try:
             await self.wait(request, *given, **more)
         except _Denied as denied:
@@ -184,8 +192,8 @@ class _Connection(Protocol):
 class Reader:
     """Consumes a RabbitMQ queue.
 
-    If an exchange is configured, this is the durable queue ``GROUP-SOURCE``, which is created if it is missing and
-    bound to that exchange. Otherwise ``topic`` names the queue.
+    If the source has an ``exchange``, the reader consumes the durable queue ``GROUP-SOURCE``. It creates that queue if
+    necessary, and binds it to the exchange. Otherwise the source's ``topic`` is the name of the queue.
     """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
@@ -253,9 +261,11 @@ def _text(value: str | bytes | int) -> str:
 
 @implementer(IWriter)
 class Writer:
-    """Publishes persistent messages with confirms. Messages to or from a queue are marked mandatory.
+    """Publishes persistent messages, using publisher confirms.
 
-    The broker denies a message by closing the channel, which leaves the fate of all unconfirmed messages unknown.
+    A message is marked as mandatory if it is addressed directly to a RabbitMQ queue, or if it comes from one of relay's
+    queues. The broker denies a message by closing the channel. It is then unknown whether the other unconfirmed
+    messages were stored.
     """
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
@@ -270,7 +280,7 @@ class Writer:
 
     @property
     def blocked(self) -> str:
-        """The resource alarm for which the broker has stopped reading, or ""."""
+        """The reason why the broker is blocking publishers, such as low memory, or ""."""
         return self._line.blocked
 
     async def open(self) -> None:

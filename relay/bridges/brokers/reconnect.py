@@ -87,9 +87,10 @@ class ReconnectingService(Service):
     async def write(
         self, writer: IWriter, records: Sequence[BrokerRecord], waiting: Callable[[], None] = lambda: None
     ) -> list[RecordRejection | None]:
-        """Write records, and return a result for each that does not depend on the others. Raises ``BrokerError``.
+        """Write records, and return a separate result for each. Raises ``BrokerError``.
 
-        Each request to the broker has ``timeout_s``, counted from the last moment at which the writer was blocked.
+        If the broker rejects a whole batch, the records are retried to find the one at fault. Each request to the
+        broker times out after ``timeout_s``. That timeout restarts for as long as the broker is blocking publishers.
 
         Args:
             waiting: Called every ``IDLE_S`` until the write has finished.
@@ -179,7 +180,7 @@ class ReconnectingService(Service):
 
 
 def repeat(clock: IReactorTime, interval_s: float, function: Callable[[], object]) -> LoopingCall:
-    """Call ``function`` every ``interval_s``, starting after the first interval, until the result is stopped."""
+    """Call ``function`` every ``interval_s``, starting after the first interval. Return the ``LoopingCall``."""
     loop = LoopingCall(function)
     loop.clock = clock
     loop.start(interval_s, now=False)
@@ -189,8 +190,8 @@ def repeat(clock: IReactorTime, interval_s: float, function: Callable[[], object
 class Wakeup:
     """Wakes a waiting coroutine when there is work to do.
 
-    The coroutine resumes in a later reactor iteration. This avoids reentrant calls, and lets it handle all the work of
-    an iteration as one batch.
+    The coroutine resumes in a later reactor iteration. This avoids reentrant calls, and lets the coroutine handle all
+    the work from one iteration as a single batch.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -225,8 +226,8 @@ class ReceiveBuffer:
     WAITING_BATCHES_MAX: Final = 50
     """The buffer limit, in batches.
 
-    A broker limits how many unacknowledged messages it delivers. Messages that need no acknowledgement have no such
-    limit, and may be dropped when the buffer is full.
+    Messages that require an acknowledgement normally stay below this limit, because the broker stops sending when too
+    many are unacknowledged. Other messages keep arriving, and may be dropped when the buffer is full.
     """
 
     def __init__(self, clock: IReactorTime, batch_max: int) -> None:

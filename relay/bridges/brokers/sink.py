@@ -1,4 +1,8 @@
-"""Sends messages from relay to a broker: takes batches from a feed, writes them and reports each result."""
+"""Sends messages from relay to a broker.
+
+A sink takes batches of records from a feed, which is an outbox or a queue. It writes each batch to the broker, and
+reports the result for each record back to the feed.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +39,12 @@ class Feed(Protocol):
     def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
         """Record the results of a batch.
 
-        Each record has a rejection, which is None on success, and a flag that says whether it went to the dead-letter
-        topic.
+        Both arguments have one item per record. ``refusals`` holds the record's rejection, or None if it was written.
+        ``buried`` is True if the record was written to the dead-letter topic.
         """
 
     def renew(self) -> None:
-        """Keep the in-flight batch from being handed out again while its write takes long."""
+        """Prevent the batch in flight from being delivered again. This is called periodically during a slow write."""
 
     def interrupt(self) -> None:
         """Requeue the in-flight batch after a lost connection, without counting it as a failed attempt."""

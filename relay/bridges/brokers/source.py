@@ -4,8 +4,9 @@ A record may fail temporarily, because the store is full or unavailable. It is t
 and later batches wait in the broker. A record that fails permanently, because of a bad name or size, goes to the
 dead-letter topic or is counted and dropped.
 
-A source never closes its connection because a record has to wait, and does not reconnect until the batch is finished.
-Brokers count redeliveries, and discard a message that has had too many.
+Reconnecting makes the broker redeliver unacknowledged messages, and brokers discard a message that has been redelivered
+too often. A source therefore never closes its connection just because a record is waiting for a retry. If the
+connection fails, the source finishes its current batch before it reconnects.
 """
 
 from __future__ import annotations
@@ -74,7 +75,10 @@ class Source(ReconnectingService):
         return self.in_time(reader.read(), self.site.broker.timeout_s + 2 * IDLE_S)
 
     async def deliver(self, reader: IReader, records: list[BrokerRecord]) -> None:
-        """Retry the records until each is stored or dead-lettered, and acknowledge them as they finish."""
+        """Deliver the records, retrying until each is stored or dead-lettered.
+
+        Acknowledge each record as it finishes.
+        """
         lost: BrokerError | None = None
         unacknowledged = records
 
@@ -112,7 +116,10 @@ class Source(ReconnectingService):
         return not record.id or _mark(record) not in self._recent
 
     async def _store(self, records: list[BrokerRecord], dead: list[tuple[BrokerRecord, str]]) -> list[BrokerRecord]:
-        """Try each record once. Return those to retry, and add those that can never be stored to ``dead``."""
+        """Try once to store each record, and return the records that must be retried.
+
+        Records that can never be stored are appended to ``dead``.
+        """
         outcomes = await DeferredList([self._one(each) for each in records], consumeErrors=True)
         again = []
         for record, (taken, failure) in zip(records, outcomes, strict=True):
@@ -161,7 +168,10 @@ class Source(ReconnectingService):
                 del self._recent[next(iter(self._recent))]
 
     async def _dead_letter(self, dead: list[tuple[BrokerRecord, str]], failures: int) -> list[tuple[BrokerRecord, str]]:
-        """Write records to the dead-letter topic, or drop them if there is none. Return those to try again."""
+        """Write records to the dead-letter topic, or drop them if no such topic is configured.
+
+        Return the records that must be retried.
+        """
         config, topic = self.config, self.config.dead_topic
         rejections: Sequence[RecordRejection | None] = [RecordRejection("", final=True)] * len(dead)
         if topic:

@@ -1,7 +1,8 @@
 """Templates that build names from a message, such as ``orders.{key}`` or ``{header.tenant}.{json.user.id}``.
 
-A substituted value always becomes a single name segment, so a dot or wildcard in a key cannot reach another channel or
-topic. Only ``{topic}`` and ``{name}`` keep their segments.
+Names consist of segments, which are separated by dots. A substituted value is escaped so that it forms a single
+segment. A dot or a wildcard in a record's key therefore cannot redirect a message to another channel or topic. The
+exceptions are ``{topic}`` and ``{name}``, whose values may have several segments.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class TemplateContext:
         self._parsed: Any = None
 
     def get(self, place: str) -> str:
-        """Return the value of a placeholder. Raises ``BadBody`` if the message has none."""
+        """Return the value of a placeholder. Raises ``BadBody`` if the message has no such value."""
         kind, _, rest = place.partition(".")
         found = self._json(rest) if kind == "json" else self._headers.get(rest) if rest else self._words.get(kind)
         if not found:

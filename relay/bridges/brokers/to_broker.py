@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 TYPES: Final = {kinds.JSON: "application/json", kinds.TEXT: "text/plain"}
 KEY_CHARS_MAX: Final = 1000
 TOPIC_BYTES_MAX: Final = 1000
-"""Short enough to fit in a NATS control line."""
+"""The maximum length of a topic. It is short enough to fit in a NATS control line."""
 ID_BYTES: Final = 9
 
 
@@ -47,8 +47,8 @@ class RecordExporter:
     def published(self, realm: str, event: Message) -> BrokerRecord | None:
         """Convert a publication, or return None if this sink should skip it.
 
-        A publication is skipped if it is meant for only some subscribers, or if it was read from the same topic that it
-        would be written to.
+        A publication is skipped if it is meant for only some subscribers, or if it originally came from the topic to
+        which it would be written. The second rule prevents loops.
         """
         config = self._config
         if realm != config.realm or event.name.startswith("$") or not names.matches(config.channel, event.name):
@@ -112,7 +112,8 @@ class RecordExporter:
     def _checked(self, topic: str) -> str:
         """Validate a topic.
 
-        Brokers reserve topics that start with ``$`` or ``_``, so such a prefix must not come from a message's data.
+        Brokers reserve topics that start with ``$`` or ``_``. Such a topic is rejected if its first character came from
+        the message and not from the configured template.
         """
         if topic.startswith(("$", "_")) and self._config.topic.startswith("{"):
             raise errors.BadName(f"the topic {topic!r} is reserved by the broker")

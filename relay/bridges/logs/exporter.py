@@ -25,7 +25,7 @@ class LogRecord(NamedTuple):
 
     Attributes:
         time_s: The Unix time of the event.
-        entry: The event as the JSON log format describes it.
+        entry: The event's fields, as they appear in the JSON log format.
     """
 
     time_s: float
@@ -78,12 +78,12 @@ class LogExporter:
             self.lost += 1
 
     def flush(self) -> None:
-        """Start sending, unless a batch is in flight or the delay after a failure has not passed."""
+        """Start sending. Do nothing if a batch is already in flight, or if the exporter is waiting to retry."""
         if not self._lock.locked and self._clock.seconds() >= self._retry_at:
             self._sending = self._start()
 
     async def close(self) -> None:
-        """Spend up to ``CLOSE_S`` on the remaining records, and close the sink."""
+        """Try for up to ``CLOSE_S`` to send the remaining records, and then close the sink."""
         await self._start().addTimeout(CLOSE_S, self._clock, lambda *_: None)
         if self._sending is not None:
             self._sending.cancel()

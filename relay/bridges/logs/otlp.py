@@ -56,7 +56,7 @@ class OtlpSink:
 
 
 def encode(resource: Mapping[str, str], records: list[LogRecord]) -> bytes:
-    """Encode an ``ExportLogsServiceRequest``. Each logger is an instrumentation scope."""
+    """Encode an ``ExportLogsServiceRequest``. The records are grouped by logger, with one scope for each."""
     by_logger: dict[str, list[dict[str, Any]]] = {}
     for each in records:
         by_logger.setdefault(each.entry["logger"], []).append(_log_record(each))

@@ -1,7 +1,8 @@
 """Sends log records to a syslog server.
 
-Over the network, records have the format of RFC 5424: one per datagram over UDP, and each preceded by its length over
-TCP and TLS (RFC 6587, RFC 5425). A Unix socket gets the traditional format, because journald understands no other.
+Records that are sent over the network have the format of RFC 5424. Over UDP, each record is one datagram. Over TCP and
+TLS, each record is preceded by its length (RFC 6587, RFC 5425). On a Unix socket, the traditional syslog format is used
+instead, because that is the only format that journald understands.
 
 The sockets are blocking and are used from the reactor's thread pool, one batch at a time.
 """
@@ -35,7 +36,7 @@ class SyslogSink:
     """A ``LogSink`` for syslog. The constructor raises ``ConfigError`` if the address or ``ca`` is invalid.
 
     Args:
-        text: Returns the message for a record's entry.
+        text: A function that formats a record's ``entry`` as the text of the syslog message.
     """
 
     def __init__(self, section: Syslog, text: Callable[[dict[str, Any]], str], reactor: Any) -> None:
@@ -108,7 +109,10 @@ class SyslogSink:
 
 
 def parse_address(address: str) -> tuple[str, Any]:
-    """Return the scheme of ``log.syslog.address``, and its path or its host and port. Raises ``ConfigError``."""
+    """Parse ``log.syslog.address``. Raises ``ConfigError``.
+
+    Return its scheme, together with either a socket path or a host and port.
+    """
     scheme, _, rest = address.partition(":")
     if scheme == "unix" and rest.startswith("/"):
         return scheme, rest
@@ -119,7 +123,10 @@ def parse_address(address: str) -> tuple[str, Any]:
 
 
 def _has_ended(connection: socket.socket) -> bool:
-    """Return whether the server has closed a stream. A write would appear to succeed, and lose its record."""
+    """Return whether the server has closed the connection.
+
+    This is checked before writing, because a write to a closed connection appears to succeed but loses the record.
+    """
     if connection.type != socket.SOCK_STREAM:
         return False
     timeout_s = connection.gettimeout()
@@ -133,5 +140,5 @@ def _has_ended(connection: socket.socket) -> bool:
 
 
 def _header_field(text: str, length_max: int) -> str:
-    """Restrict ``text`` to the printable ASCII without spaces that a header allows."""
+    """Convert ``text`` to a syslog header field, which may contain only printable ASCII and no spaces."""
     return re.sub(r"[^!-~]", "_", text)[:length_max] or "-"

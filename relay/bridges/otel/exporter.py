@@ -4,8 +4,8 @@
 
     tracer ─▶ span ended ─▶ the SDK's bounded queue ─▶ its thread ─▶ Exporter ─▶ POST url
 
-The reactor only enqueues spans. After a failed export, no new spans are created for a while (``resting``), so a
-collector outage costs only an occasional log message.
+The reactor only enqueues spans. After a failed export, tracing pauses for a while and no new spans are created (see
+``resting``). While the collector is down, the only cost is therefore an occasional log message.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ class Exporter(SpanExporter):
     """Wraps the SDK's OTLP exporter to count results and pause after failures.
 
     Attributes:
-        begun: Spans that have left the queue.
-        taken: Spans that the collector accepted.
-        lost: Spans whose export failed.
+        begun: The number of spans that were taken from the queue for export.
+        taken: The number of spans that the collector accepted.
+        lost: The number of spans whose export failed.
     """
 
     def __init__(self, config: Tracing) -> None:
@@ -78,7 +78,8 @@ class Exporter(SpanExporter):
 class BoundedSpanProcessor(BatchSpanProcessor):
     """A batch processor that drops and counts spans when its queue is full.
 
-    It calls ``full`` for each dropped span. The SDK's own processor would log every one.
+    It calls the function ``full`` for each dropped span. The SDK's own processor would write a log message for each
+    instead.
     """
 
     def __init__(self, exporter: Exporter, spans_max: int, full: Callable[[], None]) -> None:
@@ -103,7 +104,7 @@ class BoundedSpanProcessor(BatchSpanProcessor):
 
 
 class SdkLogHandler(logging.Handler):
-    """Forwards the SDK's log records from any thread to ``say`` in the reactor thread."""
+    """Forwards the SDK's log records from any thread to the callback ``say``, which runs in the reactor thread."""
 
     def __init__(self, reactor: IReactorFromThreads, say: Callable[[str, str], None]) -> None:
         super().__init__(logging.WARNING)

@@ -7,9 +7,13 @@
                                     ├─ deliver                             on other nodes, or later from a queue
                                     └─ the receivers' own spans
 
-The ``accept`` span lasts until the sender receives a response. A sampled message carries that span's ``traceparent``
-onward, so all resulting work joins the trace, on any node. The originator of a trace decides whether it is sampled. Of
-the messages without a trace, one in ``tracing.one_in`` starts one. Unsampled messages pass through unchanged.
+When the node receives a sampled message, it opens an ``accept`` span, which lasts until the sender receives a response.
+The message carries that span's ID onward in its ``traceparent`` field. All the work that the message causes, on any
+node, therefore becomes part of the same trace.
+
+If a message already belongs to a trace, whoever started that trace has decided whether it is sampled. For other
+messages, the node starts a new trace for one message in every ``tracing.one_in``. Messages that are not sampled pass
+through unchanged.
 """
 
 from __future__ import annotations
@@ -49,7 +53,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 ANSWERS: Final = frozenset((kinds.REPLY, kinds.ERROR, kinds.CANCEL))
-"""Frame kinds that belong to the trace of the request that they answer."""
+"""The kinds of frame that refer to an earlier request. They belong to that request's trace."""
 ROOTS: Final = frozenset((kinds.PUBLISH, kinds.PUSH, kinds.PULL))
 """Frame kinds that can start a trace."""
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
@@ -64,8 +68,8 @@ class MessageSpan:
     """The open ``accept`` span of a sampled message.
 
     Attributes:
-        last: When its latest step ended, as Unix time in nanoseconds.
-        began: The ``SpanRecorder`` tick in which it started.
+        last: The time at which the latest child span ended, as Unix time in nanoseconds.
+        began: The value of the ``SpanRecorder``'s tick counter when the span started.
         asked: The session and ``seq`` of the request, if it expects a response.
     """
 
@@ -92,7 +96,7 @@ class SpanRecorder(MessageObserver):
         self._random = random
         self._now = now
         self._second = 0
-        """A tick counter, which unlike the wall clock cannot jump."""
+        """The number of calls to ``tick``. It is used for timeouts because, unlike the wall clock, it cannot jump."""
         self._left = config.traced_per_s_max
         self._open: dict[str, MessageSpan] = {}
         """The open spans, oldest first. The key is the ``traceparent`` that the span's message carries."""
@@ -225,10 +229,10 @@ class SpanRecorder(MessageObserver):
     # --- others ---------------------------------------------------------------------------------------------------
 
     def start(self, name: str, fields: Fields, kind: SpanKind, attributes: Attributes) -> tuple[Span, str] | None:
-        """Start a child span of the trace in ``fields``. The caller must end it.
+        """Start a span in the trace that the message's ``fields`` refer to. The caller must end the span.
 
         Returns:
-            The span and its ``traceparent``, or None if it is not sampled.
+            The span and its ``traceparent``, or None if the trace is not sampled.
         """
         context = self._within(fields)
         if context is None:
@@ -256,7 +260,7 @@ class SpanRecorder(MessageObserver):
     # --- inside ---------------------------------------------------------------------------------------------------
 
     def _begins(self) -> bool:
-        """Return whether this untraced message should start a trace, counting down to the next one."""
+        """Count a message that has no trace, and return whether it is the one that should start a new trace."""
         gap = self._hub.sample_gap
         if gap is not None and gap > 1:
             self._hub.sample_gap = gap - 1
@@ -271,7 +275,10 @@ class SpanRecorder(MessageObserver):
         return 1 + int(self._random() * (2 * one_in - 1)) if one_in else None
 
     def _take_budget(self) -> bool:
-        """Spend one unit of this second's sampling budget. Return False if it is used up or export is paused."""
+        """Count one more span against the limit for this second.
+
+        Return False if the limit has been reached, or if exporting is paused.
+        """
         if self._left <= 0 or self._collector.resting:
             return False
         self._left -= 1
@@ -319,7 +326,7 @@ class SpanRecorder(MessageObserver):
 
 
 def _context(parent: TraceParent | None, fields: Fields) -> Context:
-    """Return a context for a remote parent span, or an empty context for None."""
+    """Return a context for a remote parent span, or an empty context if ``parent`` is None."""
     if parent is None:
         return Context()
     return set_span_in_context(NonRecordingSpan(_place(parent, fields)), Context())

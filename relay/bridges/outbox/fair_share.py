@@ -1,8 +1,9 @@
 """Divides a shared capacity among clients, so that no single client can use all of it.
 
-Each client may use a percentage of the capacity that the other clients leave free. With a limit of 90%, one busy client
-leaves a tenth of the capacity free, and two leave a hundredth. Fixed, equal shares would waste most of the capacity
-when the only client is a single back end.
+Each client may use a percentage of the capacity that the other clients leave free. For example, with a limit of 90%,
+one busy client leaves a tenth of the capacity free. A second busy client can use 90% of that tenth, which leaves a
+hundredth. Fixed, equal shares would be simpler, but they would waste most of the capacity in the common case that a
+single back end is the only client.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from relay.wire.message import Message
 def client_of(user: str, session: str) -> str:
     """Return the key under which a client's usage is counted. All sessions of a user have the same key.
 
-    An empty key stands for usage that belongs to no client, which is limited only by the total capacity.
+    An empty key stands for usage that belongs to no client. Such usage is limited only by the total capacity.
     """
     return f"user {user}" if user else session
 
@@ -24,7 +25,7 @@ def sender_of(message: Message) -> str:
 
 
 class FairShare:
-    """Tracks each client's usage of a shared capacity. ``held`` is the total."""
+    """Tracks each client's usage of a shared capacity. ``held`` is the total usage of all clients."""
 
     def __init__(self, percent: int) -> None:
         self.held = 0
@@ -32,7 +33,7 @@ class FairShare:
         self._clients: dict[str, int] = {}
 
     def is_used_up(self, client: str, room: int) -> bool:
-        """Return whether ``client`` has used up its share of the capacity ``room``."""
+        """Return whether ``client`` has used up its share. ``room`` is the total capacity."""
         own = self._clients.get(client, 0)
         return own > 0 and 100 * own >= self._percent * (room - self.held + own)
 

@@ -7,10 +7,12 @@
     load ─▶ (events stored before start-up) ──────────┘     │
                                                          failed ─▶ store.settle(RETRY) ─▶ retry
 
-``relay.bridges.outbox.partitions`` handles ordering and batching. A batch that the receiver rejects is bisected until
-the offending event is isolated. That event is delayed and blocks only its own partition.
+``relay.bridges.outbox.partitions`` handles ordering and batching. If the receiver rejects a batch, the batch is split
+in half repeatedly until the event that caused the rejection is alone. That event is retried after a delay. It holds up
+only the later events in its own partition, such as those of the same channel.
 
-An event survives a crash once ``store.put`` has called back. Events that were sent but not settled are sent again.
+An event survives a crash once ``store.put`` has called back. After a crash, an event is sent again unless its delivery
+had been recorded in the store.
 """
 
 from __future__ import annotations
@@ -42,10 +44,12 @@ LOAD_MAX: Final = 500
 RELOAD_S: Final = 5.0
 """Delay before retrying a failed read from the store."""
 FAILURES_MAX: Final = 3
-"""The number of failures after which a batch is split. Rejections by the receiver are not counted.
+"""The number of failed deliveries, such as timeouts, after which a batch is split.
 
-The batch is split only if other batches were delivered in the meantime, which suggests that one of its events is at
-fault.
+This does not apply to a batch that the receiver explicitly rejects, which is split immediately.
+
+A failing batch is split only if other batches were delivered in the meantime. That suggests that the receiver is
+working, and that one of the batch's events causes the failures.
 """
 
 
@@ -152,7 +156,7 @@ class DurableOutbox:
         """Events held until the end of this reactor iteration, or until the initial load has finished."""
         self._lanes = OutboxPartitions()
         self.refused: set[OutboxBatch] = set()
-        """Rejected single-event batches that are waiting out their retry delay."""
+        """The batches that consist of one rejected event, and are waiting for their retry delay to pass."""
         self._due: deque[OutboxBatch] = deque()
         """Batches that are ready to be retried."""
         self._loaded = False
@@ -173,7 +177,10 @@ class DurableOutbox:
         self._stopped = True
 
     def take(self, lane: str, event: bytes, at_ms: int, client: str = "") -> None:
-        """Queue ``event`` for delivery, or drop it if it exceeds the limits or the share of ``client``."""
+        """Queue ``event`` for delivery in the partition ``lane``.
+
+        The event is dropped if the outbox is full, or if ``client`` has used up its share of the outbox.
+        """
         entry = OutboxEntry(lane, event, at_ms, client=client)
         if not self._room.takes(entry, self.config):
             self._counts.dropped["full"] += 1
@@ -272,8 +279,8 @@ class DurableOutbox:
         """Record a failed delivery. ``refused`` means that the receiver rejected this particular batch.
 
         A rejected batch of several events is split and retried at once, to find the event at fault. A single rejected
-        event is retried after a delay. Other failures are retried when the receiver is available, and a batch that
-        keeps failing while others succeed is split too.
+        event is retried after a delay. After any other failure, the batch is retried when the receiver is available. If
+        it keeps failing while other batches succeed, it is split too.
         """
         delivered = self._counts.delivered
         if not group.failures:
@@ -315,7 +322,7 @@ class DurableOutbox:
         self._changed()
 
     def _drop_old(self, group: OutboxBatch) -> bool:
-        """Drop the batch's expired events, and return whether any remain."""
+        """Drop the batch's expired events, and return whether the batch still has any events."""
         oldest_ms = self._now_ms() - int(self.config.age_s_max * 1000)
         self.finished(group, [each for each in group.entries if each.at_ms <= oldest_ms], "age")
         return bool(group.entries)

@@ -1,8 +1,9 @@
 """Orders an outbox's events by partition and groups them into batches.
 
-A partition (a *lane* in the code) is the unit of ordering: a channel, a user or a session. A batch is the content of
-one request. It takes events from the front of several partitions and locks those until it finishes. Events in one
-partition are therefore delivered in order, while different partitions proceed concurrently::
+A partition holds the events of one channel, user or session, which must be delivered in order. The code calls it a
+*lane*. A batch holds the events for one request. It takes events from the front of several partitions, and locks those
+partitions until the request has finished. The events in one partition are therefore delivered in order, while different
+partitions are delivered concurrently::
 
     append ─▶ partition ─gather─▶ batch ─release─▶ the partition continues
                   ▲                 │
@@ -28,7 +29,8 @@ class OutboxEntry:
     Attributes:
         number: Its message number in the store, or 0 until it is stored.
         attempts: The number of failed deliveries.
-        client: The client whose share it counts against. This is not persisted.
+        client: The client that caused the event. The event counts against that client's share of the outbox. This is
+            not persisted.
     """
 
     __slots__ = ("at_ms", "attempts", "client", "event", "lane", "number")
@@ -120,7 +122,7 @@ class OutboxPartitions:
         return entries
 
     def cut(self, entries: list[OutboxEntry]) -> list[list[OutboxEntry]]:
-        """Split a batch's events into two parts that share no partition.
+        """Split a batch's events into two parts, so that all the events of a partition are in the same part.
 
         If all the events are in one partition, return only the first half. The rest go back into the partition.
         """
@@ -136,7 +138,7 @@ class OutboxPartitions:
         return list(parts)
 
     def release(self, entries: Iterable[OutboxEntry], still: Collection[str] = ()) -> None:
-        """Unlock the partitions of ``entries``, except those in ``still``."""
+        """Unlock the partitions to which ``entries`` belong. The partitions named in ``still`` stay locked."""
         for name in dict.fromkeys(each.lane for each in entries):
             if name in still:
                 continue

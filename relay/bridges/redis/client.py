@@ -1,4 +1,4 @@
-"""A client for a single Redis server or a Redis Cluster. It finds out which it is when it connects."""
+"""A client for a single Redis server or a Redis Cluster. It detects the kind of server when it connects."""
 
 from __future__ import annotations
 
@@ -18,17 +18,18 @@ from relay.config.addresses import written
 
 
 class RedisClient:
-    """Sends each command to the primary that serves its key, and follows that primary when it changes.
+    """Sends each command to the primary server for its key, and switches servers when the primary changes.
 
     Args:
         entries: The configured endpoints, which are tried in turn.
-        endpoint: Creates the endpoint for a server that a cluster has named.
+        endpoint: Creates an endpoint from the host and port of a server in a cluster's slot map.
         where: Describes the configured endpoints in log messages.
         connected: Called whenever a connection for commands has been established.
 
     Attributes:
         entry: The connection to one of ``entries``. With a single server, it carries all commands.
-        cluster: The cluster to which ``entry`` leads, or None if it leads to a single server or has not connected yet.
+        cluster: The cluster to which the server of ``entry`` belongs. It is None for a single server, and before the
+            first connection.
         observers: Functions to call after ``cluster`` or its slot map has changed.
     """
 
@@ -45,7 +46,7 @@ class RedisClient:
         self._has_connected = False
         self._dedicated: list[_DedicatedConnection] = []
         self._waiting: list[Deferred[None]] = []
-        """The attempts to open a dedicated connection that wait until its server is known."""
+        """The attempts to open a dedicated connection that are waiting to learn which server to connect to."""
         self.cluster: RedisCluster | None = None
         self.observers: list[Callable[[], object]] = []
         self.entry = RedisConnection(
@@ -70,7 +71,10 @@ class RedisClient:
 
     @property
     def error(self) -> str:
-        """Why Redis, or a part of it, cannot be used. It is "" while it works, and during the first attempt."""
+        """The reason why Redis, or one of its servers, cannot be used.
+
+        This is "" while everything works, and during the first attempt to connect.
+        """
         error = self.entry.error if self.cluster is None else self.cluster.error
         return error or next((each.connection.error for each in self._dedicated if each.connection.error), "")
 
@@ -83,7 +87,7 @@ class RedisClient:
         return gatherResults([self.entry.stop(), *([] if self.cluster is None else [self.cluster.stop()])])
 
     def ask(self, key: str, *words: Word) -> Deferred[Any]:
-        """Send a command that uses ``key``, and otherwise only keys with the same hash tag.
+        """Send a command that uses ``key``. Any other keys in the command must have the same hash tag.
 
         Commands with the same ``key`` run in order. Failures are reported as txredisapi's ``RedisError``.
         """
@@ -97,7 +101,8 @@ class RedisClient:
     ) -> RedisConnection:  # fmt: skip
         """Create a dedicated connection to the primary that serves ``key``, without starting it.
 
-        It reconnects when another server takes over. The other arguments are those of ``RedisConnection``.
+        The connection moves to the new primary whenever the key's primary changes. The other arguments are those of
+        ``RedisConnection``.
         """
 
         def connected(protocol: Any) -> None:
@@ -204,7 +209,10 @@ def _timed_out(result: object, timeout_s: float) -> NoReturn:
 
 @attrs.define(eq=False)
 class _DedicatedConnection:
-    """A connection that follows a slot. ``address`` is the cluster's server that it uses, or None without a cluster."""
+    """A connection that always goes to the current primary of one hash slot.
+
+    ``address`` is the server to which it is connected, or None if Redis is not a cluster.
+    """
 
     slot: int
     connection: RedisConnection

@@ -1,16 +1,17 @@
 """Routes commands to the primaries of a Redis Cluster or Valkey Cluster.
 
-The slot map comes from CLUSTER SLOTS, and is refreshed periodically and after every sign of a change. A server that
-cannot run a command rejects it without any effect, so these replies are safe to retry::
+A cluster assigns each key to a hash slot, and each slot to a primary server. This slot map is loaded with CLUSTER
+SLOTS. It is refreshed periodically, and whenever a reply or a failure suggests that it has changed. The following error
+replies mean that the command had no effect, so it is safe to retry::
 
     MOVED       the slot has a new owner          update the map and resend
     ASK         the key has already migrated      resend to the other server, after ASKING
     TRYAGAIN    the slot is partly migrated       resend after a short delay
     NOSCRIPT    the script cache was flushed      resend with the script's text
 
-Commands with the same key take effect in the order in which they were submitted. They are pipelined, except that after
-a rejection they are sent one at a time until the slot's owner accepts one. A command whose connection breaks is never
-resent, because it may have run. Commands for an unreachable primary fail immediately.
+Commands with the same key take effect in the order in which they were submitted. They are normally pipelined. After one
+of the errors above, they are sent one at a time until the slot's owner accepts a command. A command whose connection
+breaks is never resent, because it may have run. Commands for an unreachable primary fail immediately.
 
 Source: https://valkey.io/topics/cluster-spec/.
 """
@@ -37,13 +38,17 @@ REFRESH_INTERVAL_S: Final = 1.0
 REFRESH_SOON_S: Final = 0.1
 RETRY_S: Final = 0.02
 IMMEDIATE_RETRIES: Final = 2
-"""The number of redirections that a command follows without a delay. More mean that the servers disagree."""
+"""The number of redirections that a command follows without a delay.
+
+Further redirections suggest that the servers disagree about the slot's owner, so they are followed after a delay.
+"""
 WAITING_MAX: Final = 10_000
 """The number of commands that may wait for one key."""
 STUCK_S: Final = 10.0
-"""How long commands for a slot fail without waiting, after one of them has waited in vain.
+"""How long a slot is considered stuck after a command has timed out waiting for the slot's migration.
 
-This keeps an abandoned migration from delaying the acknowledgements for all other slots.
+During this time, commands for the slot fail instead of waiting. Otherwise an abandoned migration would also delay the
+acknowledgements for all other slots.
 """
 
 Address = tuple[str, int]
@@ -74,7 +79,8 @@ class _KeyQueue:
     """The unfinished commands for one key.
 
     Attributes:
-        rejected: The commands to resend once all in flight have been answered. They precede those in ``waiting``.
+        rejected: The commands that must be resent. They are resent when no commands are in flight, ahead of the
+            commands in ``waiting``.
         address: The server to which the commands in flight were sent.
         serial: Whether only one command may be in flight.
     """
@@ -96,7 +102,7 @@ class RedisCluster:
     """The slot map of a cluster, and a connection to each of its primaries.
 
     Args:
-        entry: A connection to any server of the cluster, which is asked for the map if no primary answers.
+        entry: A connection to any server of the cluster. That server is asked for the slot map if no primary answers.
         connect: Creates the connection to a primary, without starting it.
         timeout_s: How long a command may wait to be accepted.
         changed: Called after the slot map has changed.
@@ -113,14 +119,17 @@ class RedisCluster:
         self._changed = changed
         self._owners: list[Address | None] = [None] * SLOTS
         self._ranges: list[tuple[int, int, Address]] | None = None
-        """The ranges from which ``_owners`` was built, or None if a redirection has changed it since."""
+        """The slot ranges from which ``_owners`` was built, or None if a redirection has since changed ``_owners``."""
         self._connections: dict[Address, RedisConnection] = {}
         self._queues: dict[str, _KeyQueue] = {}
         self._stuck_until: dict[int, float] = {}
         self._map_error = ""
         self._source = entry
         self._suspect = False
-        """Whether to ask another server for the next map, because this one may be cut off from the majority."""
+        """Whether the server that supplied the slot map may be cut off from the rest of the cluster.
+
+        If so, another server is asked next time.
+        """
         self._refresh_timer: IDelayedCall | None = None
         self._loaded = False
         self._stopped = False
@@ -174,7 +183,7 @@ class RedisCluster:
         return command.result
 
     def _advance(self, queue: _KeyQueue) -> None:
-        """Send as many of a key's commands as can be sent without risking their order."""
+        """Send a key's waiting commands, as far as that is possible without changing the order in which they run."""
         if queue.rejected and not queue.in_flight:
             queue.waiting.extendleft(reversed(queue.rejected))
             queue.rejected = []
@@ -241,7 +250,7 @@ class RedisCluster:
         self._advance(queue)
 
     def _rejected(self, queue: _KeyQueue, command: _Command, failure: Failure) -> Failure | None:
-        """Prepare to resend a rejected command and return None, or return the failure to report."""
+        """Handle an error reply. Return None if the command will be resent, or else the failure to report."""
         code, _, details = failure.getErrorMessage().partition(" ")
         if code == "CLUSTERDOWN":
             self._suspect = True
@@ -299,7 +308,11 @@ class RedisCluster:
             self._changed()
 
     def _refresh(self) -> None:
-        """Ask for the slot map. The same server is asked while all is well, because servers lag behind each other."""
+        """Request the slot map.
+
+        As long as there are no problems, the same server is asked each time. Servers learn of changes at different
+        times, so alternating between them could bring back an outdated map.
+        """
         self._refresh_timer = None
         sources = [each for each in (self._entry, *self._connections.values()) if each.protocol is not None]
         if self._source not in sources:
@@ -350,7 +363,10 @@ class RedisCluster:
 
 
 def _address(host: str, port: int, own_host: str) -> Address:
-    """Complete an address that a server reported. An unknown host stands for the host of that server."""
+    """Return the address that a server reported.
+
+    If its host is unknown, use ``own_host``, the reporting server's host.
+    """
     return own_host if host in ("", "?") else host, port
 
 

@@ -31,7 +31,7 @@ RETRY_S_MIN: Final = 0.05
 RETRY_S_MAX: Final = 0.5
 CHECK_INTERVAL_S: Final = 1.0
 REASONS_MAX: Final = 4
-"""The number of different reasons that are logged for one outage."""
+"""The maximum number of different error messages to log during one outage."""
 REPLICA: Final = "the server is a replica; use the address of the primary"
 
 Word = str | bytes | int
@@ -47,9 +47,10 @@ class RedisCredentials:
     """The login settings and reply timeout for a Redis connection.
 
     Attributes:
-        inspect: Whether to find out with INFO if the server belongs to a Redis Cluster.
-        primary: Whether the server must be a primary. This is checked on connecting, and then periodically unless the
-            connection is a subscriber. It does not apply in a Redis Cluster, whose slot map names the primaries.
+        inspect: Whether to send INFO after logging in, to find out if the server belongs to a Redis Cluster.
+        primary: Whether the server must be a primary. This is checked when connecting. Connections that are not
+            subscribers repeat the check periodically. The setting is ignored in a Redis Cluster, where the slot map
+            identifies the primaries.
     """
 
     username: str = ""
@@ -63,7 +64,8 @@ class RedisCredentials:
 class OutageLog:
     """Logs outages of the Redis server at ``where``.
 
-    Several connections share one log. It reports each reason for a failure once, and when all have recovered.
+    Several connections share one instance. It logs each distinct error once, and logs another message when all the
+    connections have recovered.
     """
 
     def __init__(self, where: str) -> None:
@@ -206,7 +208,10 @@ class RedisConnection:
         self._up(protocol)
 
     def _check_role(self) -> None:
-        """Reconnect if the server has become a replica. Redis keeps its clients connected when that happens."""
+        """Reconnect if the server has become a replica.
+
+        This has to be polled, because Redis does not disconnect its clients when a primary is demoted.
+        """
 
         def answered(reply: bytes | Failure) -> None:
             self._checking = False
@@ -247,7 +252,10 @@ class RedisConnection:
 
 
 def describe(failure: Failure, login: RedisCredentials) -> str:
-    """Describe a failed login. The text is shown publicly, and an error from the server may quote the password."""
+    """Describe a failed login without revealing the password.
+
+    The description is shown publicly, so the part of a server's error message that may quote the password is removed.
+    """
     if failure.check(defer.TimeoutError):
         return f"no answer for {login.timeout_s:g} s"
     text = failure.getErrorMessage().partition(", with args beginning with")[0].rstrip(". ")
@@ -255,7 +263,7 @@ def describe(failure: Failure, login: RedisCredentials) -> str:
 
 
 def _no_info(failure: Failure) -> bytes | Failure:
-    """Treat a server that forbids INFO, or does not have it, as a single primary."""
+    """Handle a server that forbids or does not implement INFO, by treating it as a standalone primary."""
     text = failure.getErrorMessage()
     return b"" if failure.check(ResponseError) and (text.startswith("NOPERM") or "unknown command" in text) else failure
 
@@ -270,7 +278,10 @@ class ExplainingMixin:
     replyQueue: Any  # noqa: N815 - txredisapi's name
 
     def connectionLost(self, why: Failure) -> None:
-        """Fail the pending commands before txredisapi does so without naming the cause."""
+        """Fail the pending commands with the cause of the disconnection.
+
+        txredisapi would fail them without the cause.
+        """
         self.connected = 0
         while self.replyQueue.waiting and not why.check(ConnectionClosed):
             self.replyQueue.put(NotConnected(why.getErrorMessage()))
@@ -305,7 +316,10 @@ class _Subscriber(_ReportingMixin, SubscriberProtocol):  # type: ignore[misc]  #
         self.factory.keeper.message(channel, message)
 
     def replyReceived(self, reply: Any) -> None:  # noqa: N802 - txredisapi's
-        """Add sharded pub/sub, which txredisapi does not know. relay never sends SUNSUBSCRIBE itself."""
+        """Handle the messages of sharded pub/sub, which txredisapi does not support.
+
+        relay never sends SUNSUBSCRIBE, so an unsubscription always means that the server ended the subscription.
+        """
         kind = reply[0] if type(reply) is list and reply else None
         if kind == b"smessage":
             self.factory.keeper.message(reply[1], reply[2])

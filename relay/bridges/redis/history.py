@@ -1,4 +1,4 @@
-"""Channel history stored in a shared Redis, so that all nodes see the same log, epoch and order.
+"""Channel history stored in a shared Redis, so that all nodes see the same publications in the same order.
 
 ::
 
@@ -6,11 +6,13 @@
                                                      │
     each node ◀── publications in offset order ──────┘
 
-An acknowledged publication is only known to be in the primary's memory, so it may be lost if Redis restarts or a
-replica is promoted. To reveal this, every epoch (the ID of a channel's log) ends in a value that changes when the
-channel gets another primary. A client that resumes after such a change receives ``recovered: false``.
+When a publication is acknowledged, it is only certain to be in the memory of the Redis primary. It may be lost if Redis
+restarts or a replica is promoted, and clients must be able to detect that. A client's position in a history includes
+the epoch, which is the ID of the channel's log. The last part of the epoch changes whenever the channel gets a new
+primary. A client that resumes after such a change receives ``recovered: false``.
 
-In a Redis Cluster, a batch is split by partition, and each part goes to the shard that holds the partition.
+In a Redis Cluster, channels are divided into partitions by a hash of their names. A batch is split by partition, and
+each part is sent to the shard that holds that partition.
 """
 
 from __future__ import annotations
@@ -44,8 +46,9 @@ FORGOTTEN_BITS: Final = 24
 PARTITIONS: Final = 4096
 """The number of partitions in a Redis Cluster. It determines the keys of stored channels, so it must not change.
 
-A node subscribes to each partition separately, and a partition is unavailable while its slot migrates. This number
-keeps both costs low.
+A node subscribes to each partition separately, and a partition is unavailable while its slot migrates. More partitions
+would mean more subscriptions, and fewer partitions would make each migration affect more channels. This number is a
+compromise.
 """
 REJECTION_MS: Final = 10_000
 """How long a rejected write is reported as a problem."""
@@ -72,7 +75,7 @@ class RedisHistory:
     """The Redis implementation of ``ISharedHistory``.
 
     Args:
-        names: The prefix of all keys.
+        names: The prefix of all Redis keys and pub/sub channels.
         idle_ms: How long an empty channel is kept before it is deleted.
 
     Attributes:
@@ -114,7 +117,7 @@ class RedisHistory:
         return self._names if self._client.cluster is None else f"{self._names}:{{{partition}}}"
 
     def _run_id(self) -> str:
-        """Return the start of a single server's run ID, or "" in a cluster."""
+        """Return the first characters of the server's ``run_id``, or "" if Redis is a cluster."""
         return "" if self._client.cluster is not None else self._client.entry.info.get("run_id", "0")[:RUN_LETTERS]
 
     def _evaluate(self, script: str, prefix: str, *arguments: Word) -> Deferred[Any]:
@@ -165,7 +168,10 @@ class RedisHistory:
             self._finish(pending)
 
     def _finish(self, pending: _PendingBatch) -> None:
-        """Count a finished call. Shards reply in any order, but batches must complete in submission order."""
+        """Record that one script call has finished, and report any batches that are now complete.
+
+        Shards reply in any order, but batches must be reported in the order in which they were submitted.
+        """
         pending.calls -= 1
         while self._pending and not self._pending[0].calls:
             oldest = self._pending.popleft()
@@ -204,7 +210,10 @@ class RedisHistory:
 
 
 def told(content: bytes) -> list[tuple[str, str, str, Publication]]:
-    """Decode the append script's broadcast into (realm, channel, epoch, publication) tuples. Raises ``ValueError``."""
+    """Decode the pub/sub message that the ``APPEND`` script publishes. Raises ``ValueError``.
+
+    Return a (realm, channel, epoch, publication) tuple for each publication in it.
+    """
     found, at = [], 0
     while at < len(content):
         (length,) = _LENGTH.unpack_from(content, at)
@@ -224,7 +233,7 @@ def _checksum(realm: str, channel: str) -> int:
 
 
 def _slot(realm: str, channel: str) -> int:
-    """Return the channel's field in the hash that counts deleted channels."""
+    """Return the field of the Redis hash ``forgotten`` that is incremented when this channel is deleted."""
     return _checksum(realm, channel) & 0xFF
 
 

@@ -1,10 +1,11 @@
 """Delivers publications from Redis-backed histories to local subscribers, once each.
 
-After a reconnect, it fetches the publications that each channel missed, and then delivers those that arrived in the
-meantime. This cannot be left to the clients: they detect a gap only when the next event arrives, which may never happen
-on a quiet channel.
+After reconnecting to Redis, the node fetches the publications that each channel missed. This is called a catch-up. Live
+publications that arrive during the catch-up are delivered afterwards. Filling the gap cannot be left to the clients.
+They notice a gap only when the next publication arrives, and on a quiet channel that may never happen.
 
-In a Redis Cluster, each partition has its own subscription, which is lost and restored independently of the others.
+In a Redis Cluster, channels are divided into partitions. Each partition has its own pub/sub subscription, which can be
+lost and restored independently.
 """
 
 from __future__ import annotations
@@ -26,24 +27,27 @@ Place = tuple[str, str]
 CHANNELS_MAX: Final = 10_000
 """The maximum number of channels whose last delivered offset is remembered.
 
-After a reconnect, a channel without a remembered offset is caught up by time, starting from the disconnect.
+If a channel's offset is not remembered, its catch-up fetches the publications since the time of the disconnection.
 """
 HELD_MAX: Final = 1000
 READS_MAX: Final = 32
 PAGE: Final = 500
 REWRITTEN_MAX: Final = 1000
-"""How far back to look for offsets that a new primary has assigned again."""
+"""The number of recent offsets to check after a failover.
+
+The new primary may have reused them for other publications.
+"""
 AGAIN_S: Final = 0.2
 SLACK_MS: Final = 10_000
 """Allowance for clock skew between nodes."""
 
 
 class _Position:
-    """What has been delivered on one channel.
+    """The position up to which one channel's publications have been delivered.
 
     Attributes:
         latest_ms: The latest time among the delivered publications.
-        retired: The epoch before the current one.
+        retired: The channel's previous epoch. An epoch is the ID of a channel's log on one primary.
     """
 
     __slots__ = ("epoch", "latest_ms", "offset", "retired")
@@ -63,7 +67,7 @@ class _Position:
 class ChannelCatchUp:
     """The state of one channel while its missed publications are fetched.
 
-    ``after`` is the offset after which to read. ``held`` buffers the live publications that arrive in the meantime.
+    The next read starts after the offset ``after``. ``held`` buffers the live publications that arrive in the meantime.
     """
 
     __slots__ = ("after", "epoch", "held", "more", "partition", "place", "since_ms")
@@ -83,8 +87,8 @@ class RedisHistorySubscriber:
 
     Args:
         tell: Delivers a publication to the local subscribers.
-        followed: Returns the Redis-backed channels that have local subscribers. It is passed the channels seen
-            so far, to match them against pattern subscriptions.
+        followed: Returns the Redis-backed channels that have local subscribers. Its argument lists the channels that
+            have had publications so far, so that it can match them against pattern subscriptions.
         partition: Returns the partition of a realm's channel.
     """
 
@@ -103,7 +107,7 @@ class RedisHistorySubscriber:
         self._waiting: deque[ChannelCatchUp] = deque()
         self._reads = 0
         self._parked: list[ChannelCatchUp] = []
-        """The catch-ups that wait for their partition's subscription."""
+        """The catch-ups that cannot start until the subscription to their partition is restored."""
         self._subscribed: set[int] = set()
         self._started_at_ms = now_ms()
         self._lost_at_ms: dict[int, int] = {}
@@ -142,7 +146,10 @@ class RedisHistorySubscriber:
     # --- catching up after a disconnect -------------------------------------------------------------------------------
 
     def hears(self, so: bool, partitions: Collection[int] = (0,)) -> None:
-        """Record whether ``partitions`` are subscribed. On resubscribing, fetch what their channels missed."""
+        """Record whether the node is subscribed to ``partitions``. ``so`` is True if it is, and False if it is not.
+
+        When a subscription starts, fetch the publications that its channels missed.
+        """
         changed = set(partitions)
         if not so:
             for each in changed:
@@ -216,8 +223,9 @@ class RedisHistorySubscriber:
     def _change_epoch(self, reading: ChannelCatchUp, epoch: str) -> None:
         """Find the offset from which to continue in a new epoch.
 
-        A new primary may have lost the end of the log, and assigned those offsets to other publications. These can be
-        recognized because they are newer than everything delivered so far.
+        A new primary may have lost the end of the log, and assigned those offsets to other publications. Those
+        publications can be recognized by their timestamps, which are later than that of any publication delivered so
+        far.
         """
         if _log(epoch) != _log(reading.epoch):  # Redis deleted the channel and has started a new log.
             reading.after, reading.epoch = 0, epoch

@@ -12,9 +12,10 @@ Keys::
 In a Redis Cluster, channels are divided into partitions, and ``PREFIX:DATABASE:{PARTITION}`` takes the place of
 ``PREFIX:DATABASE``. The braces are a hash tag, which puts all keys of a partition in one slot.
 
-Every script declares the ``lineage`` and ``forgotten`` keys. In a cluster, ``lineage`` is never created. Redis rejects
-a command for a migrating slot unless all its keys are on one server, so no script ever runs on a partly migrated
-partition. ``RedisCluster`` retries the script until the migration has finished.
+No script may run while its partition is partly migrated between two servers. Every script therefore declares both the
+``lineage`` and the ``forgotten`` key, although ``lineage`` is never created in a cluster. While a slot is migrating,
+Redis rejects any command whose keys are not all present on one server. The missing key thus makes Redis reject the
+script, and ``RedisCluster`` retries it until the migration has finished.
 
 Times are Unix time in milliseconds, supplied by the calling node.
 """
@@ -134,10 +135,14 @@ end
 if #told > 0 then redis.call(ARGV[3] == '' and 'SPUBLISH' or 'PUBLISH', ARGV[5], table.concat(told)) end
 return answers
 """
-"""Arguments: the batch (MessagePack), key prefix, run ID, idle time, pub/sub channel, and the epoch for new
-channels. The frames follow separately, because Redis's MessagePack has no binary type.
+"""The script that stores and publishes a batch of publications.
 
-Returns the offset, epoch and status of each publication: 0 stored, 1 duplicate, 2 idempotency key conflict.
+Its arguments are the batch (in MessagePack), the key prefix, the server's run ID, the idle time, the pub/sub channel
+and the epoch for new channels. The frames follow as separate arguments, because the MessagePack library in Redis has no
+binary type.
+
+It returns the offset, epoch and status of each publication. The status is 0 if the publication was stored, 1 if it is a
+duplicate, or 2 if its idempotency key was already used for different content.
 """
 
 READ: Final = COMMON + """
@@ -171,9 +176,12 @@ if retained[1] then retained = {number(retained[1]), number(retained[2]), number
 else retained = {} end
 return {known.e .. '.' .. run, known.first, known.l, found, retained, forgotten}
 """
-"""Arguments: key, now, idle time, run ID, lowest and highest ID, since, limit, bytes, 1 for backwards, and the
-channel's field in ``forgotten``.
+"""The script that reads one page of a channel's history.
+
+Its arguments are the channel's key, the current time, the idle time, the server's run ID, the lowest and highest stream
+IDs, the earliest publication time, the maximum count, the maximum size, 1 to read backwards, and the channel's field in
+``forgotten``.
 """
 
 PURGE: Final = COMMON + "forget(ARGV[1], ARGV[2])"
-"""Arguments: the channel's key, and its field in ``forgotten``."""
+"""The script that deletes a channel's history. Its arguments are the channel's key and its field in ``forgotten``."""

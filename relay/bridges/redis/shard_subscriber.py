@@ -1,8 +1,9 @@
 """Keeps a node subscribed to a fixed list of sharded pub/sub channels in a Redis Cluster.
 
-A cluster forwards an ordinary PUBLISH to all its servers, so more shards would not add throughput. A sharded channel
-belongs to a slot, like a key, and its messages stay within the shard. The subscriber has to follow the slot when it
-moves, and misses the messages that are published in between.
+A cluster forwards an ordinary PUBLISH to all its servers, so adding shards would not increase throughput. A sharded
+channel, by contrast, belongs to a hash slot as a key does, and its messages stay within one shard. When the slot moves
+to another shard, the subscriber has to subscribe again there. It misses any messages that are published in the
+meantime.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ CHECK_SOON_S: Final = 0.02
 
 
 class _Shard:
-    """The subscriber connection to one primary. Channels are identified by their index.
+    """The subscriber connection to one primary. Channels are identified by their index in the list of channels.
 
     Attributes:
         requested: The channels whose subscription has been requested or confirmed.
         subscribed: The channels whose subscription has been confirmed.
         pinged_at: When the unanswered PING was sent, if there is one.
-        rejection: Why the server rejected the latest subscription, unless that was a redirection.
+        rejection: The error with which the server rejected the latest subscription. Redirections are not recorded.
     """
 
     connection: RedisConnection
@@ -45,13 +46,15 @@ class _Shard:
 
 
 class ShardSubscriber:
-    """Subscribes to each channel at the primary of its slot. It does nothing while the client has no cluster.
+    """Subscribes to each channel at the primary of its slot.
+
+    It does nothing unless the client is connected to a Redis Cluster.
 
     Args:
         channels: Returns the names of the channels.
         message: Called with the content of each message.
-        hears: Called with True or False and the indexes of channels, when their subscriptions start or end. Messages
-            are passed on only in between.
+        hears: Called with True when subscriptions start, and with False when they end. The second argument lists the
+            indexes of the channels. A channel's messages are passed on only between these two calls.
     """
 
     def __init__(
@@ -68,7 +71,7 @@ class ShardSubscriber:
         self._indexes: dict[bytes, int] = {}
         self._shards: dict[Address, _Shard] = {}
         self._unreported: set[int] = set()
-        """The new subscriptions that ``hears`` has not been told about. They are reported in bulk to save work."""
+        """The new subscriptions that have not been reported to ``hears`` yet. They are reported in batches."""
         self._timer: IDelayedCall | None = None
 
     @property
@@ -168,7 +171,7 @@ class ShardSubscriber:
             ]).addCallback(self._report)  # fmt: skip
 
     def _ping(self, shard: _Shard) -> None:
-        """Detect a connection that has silently died, which would otherwise look like a quiet one."""
+        """Send a PING, to distinguish a dead connection from one that merely has no messages."""
 
         def answered(reply: Any) -> None:
             shard.pinged_at = None  # an error is an answer too, and a lost connection is reported separately

@@ -1,19 +1,23 @@
-"""Links between nodes over Redis pub/sub: an ``IRaftTransport`` for ``relay.cluster.routing``.
+"""Carries messages between nodes over Redis pub/sub, implementing ``IRaftTransport`` for ``relay.cluster.routing``.
 
 ::
 
     PREFIX:DATABASE:nodes      every node announces its number and inbox here, at least once a second
     PREFIX:DATABASE:to:INBOX   frames for one node: ``node u64 · publisher generation u32 · frame``, big-endian
 
-Each node has a publisher connection and a subscriber connection. Every subscriber connection gets a new random inbox
-name (``ear``), so a frame sent to a lost connection has no recipients, which Redis reports to the sender. Frames from
-an old publisher connection are ignored once a newer one has been seen. This gives the guarantees of a link: frames
-arrive in order, at most once, and after one is lost all later ones are too.
+Each node has a publisher connection and a subscriber connection. A node receives frames on its inbox, a pub/sub channel
+with a random name (``ear`` in the code). It picks a new name each time its subscriber reconnects. A frame that is sent
+to the old inbox therefore has no recipients, and Redis reports that to the sender. Each publisher connection has a
+generation number, and frames from an older generation are ignored once a newer one has been seen.
+
+Together, these rules make the logical link between two nodes behave like a TCP connection. Frames arrive in order and
+at most once. If one frame is lost, all later frames on that link are lost too.
 
 A node also receives its own announcements. If they stop arriving, it reopens both connections.
 
-In a Redis Cluster, PUBLISH neither counts remote recipients nor reports lost messages. The links therefore use sharded
-pub/sub under ``PREFIX:DATABASE:{links}``, and both connections go to the one primary that serves that hash tag.
+In a Redis Cluster, PUBLISH does not count the recipients on other servers, and does not report lost messages. The links
+therefore use sharded pub/sub, with the prefix ``PREFIX:DATABASE:{links}``. Both connections go to the primary that
+serves the hash tag ``{links}``.
 """
 
 from __future__ import annotations
@@ -73,8 +77,8 @@ class RedisPeer:
 class RedisSubscription:
     """The subscriber connection.
 
-    ``name`` is the current inbox name, or "" while unsubscribed. ``hears`` is called with True or False when that
-    changes.
+    ``name`` is the current inbox name, or "" while there is no subscription. The callback ``hears`` is called with True
+    when the subscription starts, and with False when it is lost.
     """
 
     def __init__(
@@ -201,7 +205,10 @@ class RedisTransport:
         return True
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """Return the bytes not yet acknowledged by Redis, for all peers, since they share one connection."""
+        """Return the number of bytes that Redis has not acknowledged yet.
+
+        This is the total for all peers, because they share one connection.
+        """
         peer = self._peers.get(node)
         return self.waiting if peer is not None and peer.up else 0
 
@@ -327,7 +334,7 @@ class RedisTransport:
             self._receiver.linked(node)
 
     def _unlink(self, node: int, ear: str) -> None:
-        """Take the link down, unless the peer's inbox name has changed from ``ear`` in the meantime."""
+        """Mark the link to ``node`` as down, provided that the node's inbox is still named ``ear``."""
         peer = self._peers.get(node)
         if peer is not None and peer.ear == ear and peer.up:
             peer.up = False

@@ -5,8 +5,9 @@
     JOIN_PREFIX:USER   a hash, channel → role      HSET cable-user-join::ann room.1 member
     AUTH_PREFIX USER   a string, the password      SET cable-user-auth:ann secret
 
-A user's channels are read before the session starts, and polled while the user is online. The back end controls
-membership; relay writes the hashes only on its behalf, for Cable's API.
+A user's channels are read before the session starts, and polled while the user is online. The back end decides which
+channels a user belongs to. relay writes to the hashes only when the back end requests a change through the
+Cable-compatible API.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ log = Logger(namespace="relay.bridges.redis_users")
 
 POLL_INTERVAL_S: Final = 1.0
 STEP: Final = 200
-"""Users read by one command."""
+"""The maximum number of users to read with one Redis command."""
 READ: Final = """local found = {}
 for at, key in ipairs(KEYS) do found[at] = redis.pcall('HGETALL', key) end
 return found"""
@@ -45,7 +46,7 @@ WRONG: Final = "wrong user or password"
 
 
 class CachedUser(msgspec.Struct):
-    """A user's channels and roles as last read from Redis. ``until`` is the earliest time for eviction."""
+    """A user's channels and roles as last read from Redis. The entry is not evicted before the time ``until``."""
 
     channels: dict[str, str]
     until: float
@@ -76,7 +77,7 @@ class RedisUserDirectory:
         self._log_throttle = LogThrottle(clock, 60.0)
         self._known: dict[str, CachedUser] = {}
         self._next: list[str] = []
-        """Users still to be polled in this round."""
+        """The users that have not been polled yet in the current pass over all users."""
         self._poll_loop = LoopingCall(self._look)
         self._poll_loop.clock = clock
 
@@ -137,7 +138,7 @@ class RedisUserDirectory:
         return identity
 
     def writes(self, realm: str) -> bool:
-        """Return whether Cable's API keeps the channels of this realm's users in Redis."""
+        """Return whether the Cable-compatible API writes the membership changes of this realm to Redis."""
         config = self._config
         return config.write and bool(config.join_prefix) and realm == config.realm
 
@@ -171,7 +172,7 @@ class RedisUserDirectory:
         return self._client.ask(keys[0], "EVAL", READ, len(keys), *keys)
 
     def _look(self) -> None:
-        """Poll the next batch of users, sized so that all are polled within ``follow_s``."""
+        """Poll the next batch of users. The batch is large enough that every user is polled once per ``follow_s``."""
         now = self._clock.seconds()
         part = len(self._known) * POLL_INTERVAL_S / self._config.follow_s + 1
         if not self._next:

@@ -10,5 +10,6 @@ Modules:
     servicecomb      the backends
     node_discovery   lets nodes find each other through any backend
 
-relay polls every few seconds instead of watching, because a poll needs no recovery after a failure.
+relay polls every few seconds instead of watching, because a failed poll needs no recovery: the next poll returns the
+complete state.
 """

@@ -25,7 +25,10 @@ _HOST: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,252}|[0-9A-Fa-f:.]{2,45
 
 
 class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One instance of a service, at ``HOST:PORT``. A ``draining`` instance finishes its calls but takes no more."""
+    """One instance of a service, at ``HOST:PORT``.
+
+    A ``draining`` instance finishes its current calls, but should not be sent new ones.
+    """
 
     address: str
     weight: int = 1
@@ -39,10 +42,11 @@ class Record(msgspec.Struct, frozen=True):
     """A registry entry whose contents the application defines.
 
     etcd and ZooKeeper store only ``value``. The other registries store ``address``, ``weight`` and ``metadata``
-    instead, so a writer that supports every registry provides both.
+    instead, so code that should work with every registry must fill in all four fields.
 
     Attributes:
-        id: Distinguishes the entry from the others of its service. It is empty in entries that are read.
+        id: Distinguishes the entry from the others of its service. It is empty in entries that were read from a
+            registry.
     """
 
     id: str = ""
@@ -63,7 +67,10 @@ class ServiceCatalog(ServiceDirectory, Protocol):
     """A service registry. Every method may raise ``Unavailable`` and is safe to retry."""
 
     async def register(self, service: str, instance: Instance) -> None:
-        """Register ``instance`` for the next ``ttl_s``, or renew it. A node registers only one instance."""
+        """Register ``instance``, or renew its registration, for ``ttl_s`` seconds.
+
+        A node registers only one instance.
+        """
 
     async def withdraw(self) -> None:
         """Deregister this node's instance immediately, if it is registered."""
@@ -87,11 +94,17 @@ class RecordCatalog(ServiceCatalog, Protocol):
         """List the entries of ``service`` that the registry considers alive."""
 
     async def keep(self, service: str, record: Record) -> None:
-        """Register, update or renew ``record`` for the next ``ttl_s``. It takes the place of this node's instance."""
+        """Register, update or renew ``record`` for ``ttl_s`` seconds.
+
+        A node has only one registration, so use either this method or ``register``.
+        """
 
 
 class _Entry(msgspec.Struct, frozen=True):
-    """A registered value. gRPC's etcd resolver uses ``Addr``; Curator writes ``address`` and ``port``."""
+    """The JSON value of a registry entry.
+
+    gRPC's etcd resolver stores the address in ``Addr``. Apache Curator stores it in ``address`` and ``port``.
+    """
 
     address: str = ""
     addr: str = msgspec.field(name="Addr", default="")
@@ -105,8 +118,8 @@ class _Entry(msgspec.Struct, frozen=True):
 def servers_of(section: Registry, environment: Mapping[str, str]) -> tuple[str, ...]:
     """Return the addresses of the registry's servers.
 
-    In a pod, the default is the API server address in the environment. That is the only address for which Kubernetes
-    guarantees a valid certificate.
+    In a Kubernetes pod, the default is the API server's address from the environment variables. That is the only
+    address for which Kubernetes guarantees a valid certificate.
     """
     host = environment.get("KUBERNETES_SERVICE_HOST")
     if section.kind != "kubernetes" or section.servers or not host:
@@ -116,7 +129,10 @@ def servers_of(section: Registry, environment: Mapping[str, str]) -> tuple[str, 
 
 
 def instance_at(host: str, port: int, **more: Any) -> Instance | None:
-    """Create an ``Instance``, or return None for an invalid address. Addresses are untrusted and end up in URLs."""
+    """Create an ``Instance``, or return None for an invalid address.
+
+    The address must be validated because it comes from an untrusted source and is later used in URLs.
+    """
     if not _HOST.fullmatch(host) or not 0 < port < 65_536:
         return None
     return Instance(written(host, port), **more)
@@ -141,7 +157,7 @@ def record_at(host: str, port: int, weight: int, metadata: dict[str, str] | None
 
 
 def record_of(instance: Instance) -> Record:
-    """Convert an instance to an entry for any registry."""
+    """Convert an instance to a ``Record`` that every kind of registry can store."""
     fields = {
         "zone": instance.zone, "region": instance.region, "environment": instance.environment,
         "draining": "true" if instance.draining else "",

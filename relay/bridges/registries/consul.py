@@ -21,7 +21,7 @@ from relay.config.registry import Registry
 
 NOT_FOUND: Final = 404
 UNKNOWN_CHECK: Final = (404, 500)
-"""The statuses from an agent that no longer knows the service. Versions before Consul 1.11 return 500."""
+"""The HTTP statuses that mean that the agent no longer knows the service. Versions before Consul 1.11 return 500."""
 CONSUL_WEIGHT_MAX: Final = 65_535
 GONE_AFTER: Final = "1m"
 """How long a failing service stays registered. This is Consul's minimum."""
@@ -48,7 +48,10 @@ class _Health(msgspec.Struct, rename="pascal"):
 
 
 class Consul:
-    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Consul. ``closed`` closes the connections."""
+    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Consul.
+
+    The function ``closed`` closes its HTTP connections.
+    """
 
     def __init__(
         self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None
@@ -60,7 +63,7 @@ class Consul:
         self._id = ""
         self._kept: Record | None = None
         self._filtered: set[str] = set()
-        """The services whose latest result was filtered by ACLs, so that each is logged only once."""
+        """The services for which Consul's ACLs hid some instances. This is tracked to log each service only once."""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the instances of ``service`` whose checks pass."""

@@ -1,7 +1,7 @@
 """Service discovery with etcd 3.4 or later, through its JSON gateway.
 
-An instance is a leased key ``PREFIX/SERVICE/ID``. The gateway encodes bytes as base64, like msgspec, and 64-bit
-integers as strings. It omits zero and empty fields.
+Each instance is stored under the key ``PREFIX/SERVICE/ID``, which is attached to a lease. The gateway encodes bytes as
+base64, as msgspec does. It encodes 64-bit integers as strings, and omits fields that are zero or empty.
 
 Source: https://etcd.io/docs/v3.5/dev-guide/api_grpc_gateway/.
 """
@@ -45,7 +45,10 @@ class _Token(msgspec.Struct):
 
 
 class Etcd:
-    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by etcd. ``closed`` closes the connections of ``servers``."""
+    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by etcd.
+
+    The function ``closed`` closes its HTTP connections.
+    """
 
     def __init__(
         self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None

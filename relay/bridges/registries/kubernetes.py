@@ -72,8 +72,8 @@ class Kubernetes:
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the service's pods, once each. A dual-stack pod is listed with its IPv4 address.
 
-        A pod that is not ready is reported as draining, so other nodes connect to it but it receives no calls. If no
-        pod is ready, terminating pods that are still serving receive calls.
+        A pod that is not ready is reported as draining. Other relay nodes still connect to such a pod, but it is not
+        sent any calls. If no pod is ready, calls go to the terminating pods that are still serving.
         """
         namespace = self._section.namespace or self._of_pod("namespace")
         token = str(self._section.token) or self._of_pod("token")  # read each time, because it is rotated

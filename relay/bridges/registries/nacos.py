@@ -1,7 +1,8 @@
 """Service discovery and configuration with Nacos, through version 1 of its HTTP API.
 
-An instance is an ephemeral instance that the node renews with heartbeats. Its metadata may contain ``zone``, ``region``
-and ``draining``. A configuration key is a data ID in the configured group.
+A node registers itself as what Nacos calls an ephemeral instance, and renews the registration with heartbeats. Its
+metadata may contain ``zone``, ``region`` and ``draining``. When configuration is read from Nacos, the key is used as a
+Nacos data ID within the configured group.
 
 Source: https://nacos.io/docs/v1/open-api/.
 """
@@ -29,7 +30,7 @@ UNKNOWN_INSTANCE: Final = 20404
 """The code in the response to a heartbeat for an instance that has expired."""
 NACOS_WEIGHT_MAX: Final = 10_000
 WEIGHT_SCALE: Final = 100
-"""Converts fractional weights, which start at 0.01, to whole numbers with the same ratios."""
+"""The factor that converts Nacos's fractional weights, of which the smallest is 0.01, to whole numbers."""
 
 
 class _Host(msgspec.Struct):
@@ -54,7 +55,10 @@ class _Token(msgspec.Struct, rename="camel"):
 
 
 class Nacos:
-    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Nacos. ``closed`` closes the connections of ``servers``."""
+    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Nacos.
+
+    The function ``closed`` closes its HTTP connections.
+    """
 
     def __init__(
         self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]] | None

@@ -1,7 +1,7 @@
 """Service discovery with the Apache ServiceComb service center, through version 4 of its HTTP API.
 
-A service is a microservice of the configured application, in any version. An instance is renewed with heartbeats. Its
-properties may contain ``weight``, ``zone``, ``region`` and ``draining``.
+A service name refers to all versions of the microservice with that name in the configured application. An instance is
+renewed with heartbeats. Its properties may contain ``weight``, ``zone``, ``region`` and ``draining``.
 
 Source: docs/openapi/v4.yaml in https://github.com/apache/servicecomb-service-center.
 """
@@ -28,7 +28,7 @@ VERSION: Final = "1.0.0"
 """The version of the microservices that relay creates."""
 BAD_REQUEST: Final = 400
 NOT_FOUND_CODES: Final = ("400012", "400017")
-"""The error codes for a microservice and an instance that do not exist. Both come with the status 400."""
+"""The error codes for "no such microservice" and "no such instance". Both come with the HTTP status 400."""
 MISSED_HEARTBEATS: Final = 3
 HOST_NAME_MAX: Final = 64
 
@@ -68,7 +68,7 @@ class _Token(msgspec.Struct):
 
 
 class ServiceComb:
-    """A ``RecordCatalog`` backed by a service center. ``closed`` closes the connections of ``servers``."""
+    """A ``RecordCatalog`` backed by a service center. The function ``closed`` closes its HTTP connections."""
 
     def __init__(self, section: Registry, servers: RegistryServers, closed: Callable[[], Awaitable[None]]) -> None:
         self._section = section
@@ -81,7 +81,11 @@ class ServiceComb:
         self._properties: dict[str, str] = {}
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """List the instances that are ``UP``, each at its first endpoint with the scheme ``port_name``, if given."""
+        """List the instances whose status is ``UP``.
+
+        An instance may have several endpoints. If ``port_name`` is given, the first endpoint with that URL scheme is
+        used.
+        """
         return instances_in(await self.records(service, port_name))
 
     async def records(self, service: str, scheme: str = "") -> list[Record]:
@@ -96,7 +100,10 @@ class ServiceComb:
         await self.keep(service, record_of(instance))
 
     async def keep(self, service: str, record: Record) -> None:
-        """Send a heartbeat and any changed properties, or register ``record`` if the server does not know it."""
+        """Send a heartbeat, and update any properties that changed.
+
+        Register ``record`` if the server does not know it.
+        """
         properties = {"weight": str(record.weight)} | record.metadata
         if not self._path or await self._if_exists(b"PUT", f"{self._path}/heartbeat") is None:
             self._path = await self._create(service, record.address, properties)
@@ -115,7 +122,10 @@ class ServiceComb:
         await self._closed()
 
     async def _create(self, service: str, address: str, properties: dict[str, str]) -> str:
-        """Register an instance and return its path. Creating a microservice that exists only returns its ID."""
+        """Register an instance and return its path.
+
+        The microservice is created first. If it already exists, the server simply returns its ID.
+        """
         microservice = {"appId": self._application, "serviceName": service, "version": VERSION}
         created = decoded(await self._call(b"POST", "/microservices", {"service": microservice}), _CreatedService)
         path = f"/microservices/{quote(created.service_id, safe='')}/instances"

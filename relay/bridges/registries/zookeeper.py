@@ -22,7 +22,10 @@ from relay.errors import Unavailable
 
 
 class ZooKeeper:
-    """A ``RecordCatalog`` backed by ZooKeeper. With a username, its znodes are read-only for everyone else."""
+    """A ``RecordCatalog`` backed by ZooKeeper.
+
+    If a username is configured, the znodes that it creates are read-only for everyone else.
+    """
 
     def __init__(self, section: Registry, reactor: Any) -> None:
         self._section = section
@@ -59,7 +62,7 @@ class ZooKeeper:
         await self.keep(service, record_of(instance))
 
     async def keep(self, service: str, record: Record) -> None:
-        """Create the znode of ``record``, or update its data if this session owns it and it has changed."""
+        """Create the znode for ``record``. If this session already owns the znode, update its data if necessary."""
         client = await self._ready()
         path = self._path = f"{self._section.prefix}/{service}/{record.id}"
         value, there = await self._result(client.get_async(path)) or (b"", None)

@@ -1,7 +1,8 @@
 """Load balancing across the instances of an external service. This module does no I/O.
 
-Candidates are the healthy, non-draining instances with a non-zero weight. Those in this node's zone are preferred, then
-those in its region, then all. The choice among them uses smooth weighted round robin.
+An instance can receive calls if it is healthy, is not draining and has a non-zero weight. If any such instances are in
+this node's zone, only those are used. Failing that, the instances in this node's region are used, and failing that, all
+of them. Calls are distributed among the chosen instances by smooth weighted round robin.
 """
 
 from __future__ import annotations

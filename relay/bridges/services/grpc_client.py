@@ -1,7 +1,8 @@
 """Forwards calls as unary gRPC calls. The body is the request message, which relay does not parse.
 
-Each instance gets one HTTP/2 connection, implemented with h2 because grpcio would need its own event loop. A stream
-that the instance refuses, or excludes in a GOAWAY, was not processed and can be retried (RFC 9113, 8.7).
+Each instance gets one HTTP/2 connection, implemented with h2 because grpcio would need its own event loop. A call can
+safely be retried if the instance refuses its stream, or sends a GOAWAY frame whose last stream ID is lower than the
+call's. In both cases, the call was not processed (RFC 9113, section 8.7).
 
 Source: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md.
 """
@@ -40,7 +41,7 @@ from relay.wire.message import Message
 SERVING: Final = b"\x08\x01"
 """An encoded ``grpc.health.v1.HealthCheckResponse`` with the status SERVING."""
 STREAM_ID_MAX: Final = 2**30
-"""A connection takes no new calls beyond this stream ID, which is half of the protocol's maximum."""
+"""The stream ID after which a connection is not used for new calls. It is half of the protocol's maximum."""
 AGAIN_S: Final = 0.01
 """Initial delay before retrying an unprocessed call. It doubles each time, within the call's timeout."""
 TEMPORARY: Final = (status.UNAVAILABLE, status.RESOURCE_EXHAUSTED)
@@ -72,7 +73,10 @@ class _Draining(H2ConnectionStateMachine):
 
 
 class _Connection(Protocol):
-    """An HTTP/2 connection to one instance. Calls queue until its SETTINGS arrive and a stream is available."""
+    """An HTTP/2 connection to one instance.
+
+    Calls wait in a queue until the server's SETTINGS frame has arrived and a stream is available.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self.ending = False  # whether it has stopped accepting calls
@@ -157,7 +161,11 @@ class _Connection(Protocol):
             )
 
     def _go_away(self, last: int) -> None:
-        """Handle a GOAWAY. Streams up to ``last`` are still answered; the others fail as retryable."""
+        """Handle a GOAWAY.
+
+        The server will still answer the streams with IDs up to ``last``. Calls on later streams fail, and can be
+        retried.
+        """
         self.ending = True
         left, self._waiting = self._waiting, []
         left += [self._calls.pop(stream) for stream in list(self._calls) if stream > last]
@@ -201,7 +209,10 @@ class _Connection(Protocol):
 
 
 def _message_of(call: _Call, bytes_max: int) -> bytes:
-    """Return a finished call's response. Raises ``RelayError``; gRPC status N becomes application error 1000 + N."""
+    """Return a finished call's response.
+
+    Raises ``RelayError`` if the call failed. The gRPC status N becomes the application error code 1000 + N.
+    """
     said = call.said.get(b"grpc-status", b"")
     if not said.isdigit() or len(said) > 2:
         raise errors.ProviderLost("the service's response has no gRPC status")
@@ -250,9 +261,9 @@ class GrpcServiceClient:
     async def _ask(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
         """Make a call, retrying with backoff while the server declines to process it.
 
-        A healthy server may decline for two reasons. It may still count a finished call against its stream limit,
-        because a handler can exit after sending its response. Or it may be replacing the connection, as many servers do
-        periodically.
+        A healthy server may decline a call for two reasons. First, it may still be counting a finished call against its
+        limit on concurrent streams, because a handler can keep running after it has sent its response. Second, it may
+        be replacing the connection, as many servers do periodically.
         """
         backoff = Backoff(AGAIN_S)
         while True:

@@ -1,6 +1,7 @@
 """Forwards calls as HTTP POST requests.
 
-The response body becomes the reply. A message's codec is sent and received as the HTTP media type.
+The response body becomes the reply. In both directions, the message's codec (its body format) corresponds to the
+``Content-Type`` header.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ class HttpServiceClient:
         self._scheme = "https" if tls else "http"
 
     async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
-        """Post a message and return the response body and codec. A non-2xx status N is application error 1000 + N."""
+        """Post a message and return the response body and codec.
+
+        A status N outside the 2xx range becomes the application error code 1000 + N.
+        """
         headers = {**headers, b"content-type": TYPES.get(message.codec, TYPES[kinds.RAW])}
         try:
             answer = await self._client.send(b"POST", f"{self._scheme}://{address}{path}", headers, bytes(message.body))

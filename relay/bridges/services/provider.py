@@ -1,7 +1,7 @@
-"""Provides procedures by forwarding their calls to the discovered instances of an external service.
+"""Implements procedures by forwarding each call to an instance of an external service.
 
-A call is retried on another instance only if it certainly did not reach the first. A call that was sent but not
-answered fails with ``provider_lost`` and the outcome ``unknown``.
+A call is retried on another instance only if it certainly did not reach the first instance. A call that was sent but
+not answered fails with ``provider_lost`` and the outcome ``unknown``.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ ATTEMPTS_MAX: Final = 3
 OUTCOMES: Final = ("answered", "failed", "lost", "refused")
 """The labels under which calls are counted.
 
-In order, they mean that the call got a successful response, got an error response, was sent but got no response, or was
-never sent.
+The four labels mean, in order: the call succeeded; it received an error response; it was sent but received no response;
+it was never sent.
 """
 _TRACE: Final = ((b"traceparent", kinds.TRACEPARENT), (b"tracestate", kinds.TRACESTATE))
 
@@ -52,7 +52,7 @@ class ServiceClient(Protocol):
         """Return whether the instance passes the health check at ``path``."""
 
     def keep(self, addresses: Container[str]) -> None:
-        """Allow connections to instances not in ``addresses`` to close once their calls finish."""
+        """Keep only the connections to ``addresses``. Other connections may close once their calls have finished."""
 
     async def close(self) -> None:
         """Close all connections."""
@@ -108,7 +108,7 @@ class ServiceProvider:
         waiting.addCallbacks(lambda found: answer.reply(*found), lambda failure: answer.fail(_error_of(failure)))
 
     def push(self, session: Session, message: Message) -> None:
-        """Forward a one-way message to an instance. The response is only counted."""
+        """Forward a one-way message to an instance. The response is counted in the metrics, and then discarded."""
         self._begin(session, message).addErrback(_error_of)
 
     def _begin(self, session: Session, message: Message) -> Deferred[tuple[bytes, int]]:

@@ -5,7 +5,8 @@ Each instance gets one connection, on which calls are matched with their respons
     u8 magic │ u8 version │ u8 flags │ u8 serialization │ u64 sequence │ u32 size of the rest
     service │ method │ metadata │ payload
 
-Each part of the second line starts with its length as a u32, and so does each key and value of the metadata.
+Each of the four parts on the second line is preceded by its length as a u32. The keys and values within the metadata
+are encoded in the same way.
 
 Source: protocol/message.go in https://github.com/smallnest/rpcx.
 """
@@ -38,7 +39,10 @@ HEADER: Final = Struct(">BBBBQI")
 LENGTH: Final = Struct(">I")
 MAGIC: Final = 0x08
 RESPONSE, HEARTBEAT, COMPRESSION, STATUS = 0x80, 0x40, 0x1C, 0x03
-"""Masks for the flags. A server compresses a response only if the request was compressed, which relay's never are."""
+"""The bit masks for the flags byte.
+
+A server compresses a response only if the request was compressed, and relay never compresses requests.
+"""
 SERIALIZATIONS: Final = {kinds.RAW: 0x00, kinds.JSON: 0x10, kinds.PROTOBUF: 0x20, kinds.MSGPACK: 0x30}
 ERROR_KEY: Final = b"__rpcx_error__"
 TIMEOUT_KEY: Final = b"__ServerTimeout"
@@ -57,7 +61,7 @@ class RpcxServiceClient:
         self._connections: dict[str, _Connection] = {}
 
     async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
-        """Call ``/SERVICE/METHOD``, and return the reply and its codec, which is that of the request."""
+        """Call ``/SERVICE/METHOD``, and return the reply and its codec. The reply has the same codec as the request."""
         if message.codec not in SERIALIZATIONS:
             raise errors.BadBody(f"{message.name} is an rpcx method: the body must be JSON, msgpack, protobuf or raw")
         service, _, method = path[1:].encode().rpartition(b"/")
@@ -108,7 +112,10 @@ class RpcxServiceClient:
 
 @implementer(IHandshakeListener)
 class _Connection(Protocol):
-    """A connection to one instance. Calls wait until it is established, so that they can be retried if that fails.
+    """A connection to one instance.
+
+    Calls are not written until the connection is established. If connecting fails, they can therefore be retried on
+    another instance.
 
     Attributes:
         ending: Whether the connection has stopped accepting calls.
@@ -153,7 +160,7 @@ class _Connection(Protocol):
         self._flush()
 
     def pauseProducing(self) -> None:
-        """Hold back further calls, so that those that are cancelled do not pile up in the transport's buffer."""
+        """Stop writing calls while the transport's buffer is full, so that cancelled calls do not accumulate there."""
         self._paused = True
 
     def resumeProducing(self) -> None:
@@ -220,7 +227,7 @@ class _Connection(Protocol):
         self._flush()
 
     def _flush(self) -> None:
-        """Write the waiting calls, or close the connection if it is ending and has none left."""
+        """Write the waiting calls. If the connection is ending and has no calls left, close it."""
         transport: Any = self.transport
         while self._established and self._unsent and not self._paused:
             transport.write(self._unsent.pop(next(iter(self._unsent))))
