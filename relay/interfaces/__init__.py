@@ -74,13 +74,16 @@ class IAuthenticator(Interface):
 
 
 class IResponder(Interface):
-    """Sends the response to one call. The first final ``reply`` or ``fail`` completes it; later ones are ignored."""
+    """Sends the response to one call.
+
+    The call is completed by ``fail``, or by a ``reply`` without ``more``. Any later replies and failures are ignored.
+    """
 
     done: bool = Attribute("True once the call has been answered, cancelled or timed out.")
     on_cancel: Callable[[], None] | None = Attribute("Called once if the caller cancels, disconnects or times out.")
 
     def reply(body: bytes, codec: int, more: bool = False, fields: dict[int, Any] | None = None) -> None:
-        """Send a reply. With ``more``, it is a progressive reply and others will follow."""
+        """Send a reply. If ``more`` is true, this is a partial reply and further replies will follow."""
 
     def fail(error: RelayError) -> None:
         """Complete the call with an error."""
@@ -98,13 +101,13 @@ class ILocalProvider(Interface):
 
 
 class IDirectProvider(ILocalProvider):
-    """A local provider that the fast path can call with just the message body."""
+    """A local provider that the fast path (relay's C extension) can call with just the message body."""
 
     def direct(bytes_max: int) -> Callable[[bytes, int], object] | None:
         """Return a faster alternative to ``pull``, or None if there is none.
 
-        The returned function is used for calls that have no flags, and no fields other than a deadline. It takes the
-        body and the codec, and never raises. It returns one of two things:
+        The returned function handles only simple calls: those without flags, and without optional fields except for a
+        deadline. It takes the body and the codec, and never raises. It returns one of two things:
 
         - The raw reply, of at most ``bytes_max`` bytes.
         - A function that finishes the call as ``pull`` would. The caller must invoke it immediately, with the session
@@ -113,7 +116,7 @@ class IDirectProvider(ILocalProvider):
 
 
 class IDirectory(Interface):
-    """Is notified when this node's subscriptions, users or providers change.
+    """Receives notifications when this node's subscriptions, users or providers change.
 
     A cluster uses this information to route messages to the node.
     """
@@ -129,14 +132,18 @@ class IDirectory(Interface):
 
 
 class IRegistry(Interface):
-    """A source of addresses for node discovery. It need not be trusted: discovered nodes must still authenticate."""
+    """A source of addresses for node discovery.
+
+    The source does not have to be trustworthy, because discovered nodes must still authenticate.
+    """
 
     def start(port: int, found: Callable[[Iterable[str]], object]) -> None:
         """Start discovering nodes, and continue until ``stop``.
 
         Args:
             port: The port on which this node accepts links, to be advertised. With 0, nothing is advertised.
-            found: Called with ``HOST:PORT`` addresses each time they are seen, including this node's own.
+            found: Called with ``HOST:PORT`` addresses whenever they are discovered. Addresses may be repeated, and may
+                include this node's own.
         """
 
     def stop() -> None:

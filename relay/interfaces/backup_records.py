@@ -1,8 +1,8 @@
-"""The records in which stored data moves into a cluster, from a backup or from a formerly standalone node.
+"""The record format for importing stored data into a cluster, from a backup or from a formerly standalone node.
 
 Records refer to channels and queues by name, so they do not depend on the size of a cluster or on its shards (slots).
-The same MessagePack encoding is used in backup files and in the Raft log. Fields may only be added at the end, with a
-default.
+The same MessagePack encoding is used in backup files and in the Raft log. To stay compatible with existing data, add
+new fields only at the end of a record, and give them a default.
 
 A large history, queue or session spans several consecutive records, oldest data first.
 """
@@ -52,8 +52,8 @@ class HistoryRecord(msgspec.Struct, array_like=True, tag="history"):
     Attributes:
         retention: The limits on messages, bytes and age in milliseconds.
         used_ms: The time of the channel's latest publication.
-        last: The highest offset ever assigned, in the channel's final record; otherwise 0.
-        retained: The last value (retained message), in the channel's final record.
+        last: The highest offset ever assigned. It is set only in the channel's final record, and is 0 in the others.
+        retained: The channel's last value (retained message). It is set only in the channel's final record.
     """
 
     realm: str
@@ -67,7 +67,10 @@ class HistoryRecord(msgspec.Struct, array_like=True, tag="history"):
 
 
 class QueueRecord(msgspec.Struct, array_like=True, tag="queue"):
-    """A part of a queue or inbox. ``last`` is the highest number ever assigned, in the final record; otherwise 0."""
+    """A part of a queue or inbox.
+
+    In the queue's final record, ``last`` is the highest message number ever assigned. In its other records, it is 0.
+    """
 
     realm: str
     name: str
@@ -77,7 +80,9 @@ class QueueRecord(msgspec.Struct, array_like=True, tag="queue"):
 
 
 class IdempotencyRecord(msgspec.Struct, array_like=True, tag="idempotency"):
-    """Idempotency keys of the preceding channel or queue, as (key, offset or message number, digest).
+    """The idempotency keys of the channel or queue in the preceding records.
+
+    Each row consists of the key, the offset or number of its message, and a digest of that message.
 
     Recurring jobs rely on these keys to run only once.
     """
@@ -102,7 +107,7 @@ class SessionRecord(msgspec.Struct, array_like=True, tag="session"):
     """A part of a persistent session.
 
     Attributes:
-        owner: The client protocol, realm, user and device.
+        owner: The client protocol, realm, user and device of the session.
         parts: The session's state. It is None in all but the session's first record.
         messages: Undelivered messages, as (position, frame).
     """
@@ -115,19 +120,22 @@ class SessionRecord(msgspec.Struct, array_like=True, tag="session"):
 
 
 class KeyRecord(msgspec.Struct, array_like=True, tag="key"):
-    """A key of the key-value store. Revocations, memberships and application configuration are keys too."""
+    """A key of the key-value store.
+
+    Revoked tokens, channel memberships and application configuration are also stored as keys.
+    """
 
     key: str
     value: bytes
 
 
 SlotRecord = HistoryRecord | QueueRecord | IdempotencyRecord | LastValueRecord | SessionRecord
-"""The records that belong to a slot."""
+"""The record types that are stored in a slot (a storage shard) and not in the key-value store."""
 Record = SlotRecord | KeyRecord
 
 
 class Origin(msgspec.Struct, frozen=True):
-    """Describes a set of records.
+    """Describes the backup or node from which a set of records comes.
 
     Attributes:
         id: Identifies the set, so that a cluster imports it only once.

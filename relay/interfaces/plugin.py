@@ -46,14 +46,17 @@ class INode(Interface):
         """Call a procedure on one session. This is an alias of ``call_session``."""
 
     def push_user(realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
-        """Send a one-way message to all of a user's sessions, or only to ``device``.
+        """Send a one-way message to all of a user's sessions, or only to the session of ``device`` if that is given.
 
         Returns:
-            The number of sessions addressed and the number reached. Each remote node counts as one session.
+            Two numbers: the sessions to which the message was addressed, and the sessions that it reached. Each other
+            node to which the message is forwarded counts as one session.
         """
 
     def publish(realm: str, message: Message) -> Any:
-        """Publish a message, and return the number of sessions it reached on this node. There are two forms.
+        """Publish a message, and return the number of sessions it reached on this node.
+
+        This method can be called in two ways.
 
         ``publish(channel, value, realm="default", sender=None, codec=None, flags=(), **fields)`` publishes a value as a
         client would, and returns a Deferred. ``fields`` are options such as ``ttl_ms``, ``conflation_key`` and
@@ -82,14 +85,15 @@ class INode(Interface):
         Args:
             operation: The name of an operation in ``relay.admin.schema.catalog``.
             request: The fields of its request.
-            realm: The realm to act on. "" means all realms, or ``default`` if the operation needs exactly one.
+            realm: The realm to act on. If this is "", the operation acts on all realms. An operation that needs a
+                single realm then uses the realm ``default``.
 
         Returns:
             A Deferred that fires with the response struct, or fails with ``RelayError``.
         """
 
     def bind(session: Any, user: str) -> None:
-        """Bind a session to ``user``, replacing any current binding, or unbind it with "".
+        """Associate a session with ``user``, replacing its current user. Pass "" to remove the association.
 
         Raises:
             Conflict: The user already has a session for this device.
@@ -117,8 +121,9 @@ class IRelayPlugin(Interface):
     """Application code that runs inside the node. Only ``name`` is required; define the hooks that you need.
 
     ``session`` is the core's ``Session`` (with ``id``, ``realm``, ``user`` and ``device``). ``message`` is a
-    ``Message``; to rewrite it, return a new one. Hooks may be plain or ``async``. If a hook raises, the error is
-    counted and that one message is rejected, with the ``RelayError`` raised or else with ``refused``.
+    ``Message``; to rewrite it, return a new one. Hooks may be plain or ``async``. If a hook raises an exception, the
+    error is counted and only the current message is rejected. If the exception is a ``RelayError``, the client receives
+    that error. Otherwise it receives the error ``refused``.
 
         routes() -> Iterable[object]                  returns objects whose methods become procedures (relay.app)
         start(node), stop()                           called when the node starts and stops
@@ -132,10 +137,10 @@ class IRelayPlugin(Interface):
         after_message(session, message)               called after the message was routed
         before_subscribe(session, name, options)      raise to reject the subscription
         before_publish(session, message) -> Message   may rewrite the publication
-        tick(now_s)                                   called every second, or every tick_s (an attribute)
+        tick(now_s)                                   called every second, or every self.tick_s seconds if that is set
 
-    The attribute ``message_names``, a list of patterns, restricts ``before_message``, ``before_publish`` and
-    ``after_message`` to the publications, pushes and calls whose names match.
+    A plugin may set the attribute ``message_names`` to a list of patterns. ``before_message``, ``before_publish`` and
+    ``after_message`` are then called only for publications, one-way messages and calls whose names match a pattern.
     """
 
     name: str = Attribute("Label in logs, metrics and errors.")

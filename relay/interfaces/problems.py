@@ -9,7 +9,7 @@ import msgspec
 ProblemKind = Literal[
     "catching-up", "clock", "damage", "disk", "divergence", "import", "majority", "redis", "removed",
 ]  # fmt: skip
-"""The kinds are metric labels and appear in alert rules, so they must not be renamed."""
+"""The kinds of problem. They are used as metric labels and in alert rules, so they must not be renamed."""
 PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
 
 

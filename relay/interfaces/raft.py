@@ -17,18 +17,21 @@ if TYPE_CHECKING:
 class IStateMachine(Interface):
     """The state that a Raft group replicates. All calls come from the reactor thread and never overlap.
 
-    The state must depend only on the applied entries: no clocks, randomness, I/O or set iteration order. All members
-    then have the same state at the same index. The state lives in memory. After a restart, the group calls ``restore``
-    with the latest snapshot, if any, and reapplies the later entries, so the state always matches the applied index.
+    The state must depend only on the applied entries. It must not depend on clocks, randomness, I/O or the iteration
+    order of sets. All members then have the same state after applying the same entries.
+
+    The state is held in memory. After a restart, the group calls ``restore`` with the latest snapshot, if there is one,
+    and then applies the later entries again.
     """
 
     def apply(entries: Sequence[Entry]) -> Sequence[object]:
         """Apply committed ``entries`` in order, and return one result for each.
 
-        An entry has ``index``, ``term`` and non-empty ``data``. Election and membership entries are filtered out, so
-        indexes have gaps. Report an invalid command as a result, never as an exception: an exception ends the process,
-        because the members would diverge. A result is passed to the proposer's ``done`` callback if the entry was
-        proposed on this node. It is never sent over the network.
+        An entry has ``index``, ``term`` and non-empty ``data``. Raft's own entries for elections and membership changes
+        are not passed to this method, so the indexes have gaps. Report an invalid command in its result, and never by
+        raising an exception. An exception ends the process, because continuing would let the members' states diverge. A
+        result is passed to the proposer's ``done`` callback if the entry was proposed on this node. It is never sent
+        over the network.
         """
 
     def snapshot() -> Iterator[bytes]:
@@ -55,19 +58,19 @@ class IStateMachine(Interface):
 
         The leader is 0 if it is unknown. ``leading`` is True if this node is the leader.
 
-        Leadership is not part of the replicated state. Use this method to start commands that only the leader proposes,
-        such as updates of the current time. It may make proposals, but must not block.
+        Leadership is not part of the replicated state. Use this method to start or stop work that only the leader does,
+        such as proposing the current time. The method may make proposals, but it must not block.
         """
 
 
 class IFileReplicaMachine(IStateMachine):
     """A state machine that stores its state in a file, which may be large.
 
-    It tracks which entries it has applied, and skips them if they are replayed after a restart. A snapshot may
-    therefore safely include entries that are newer than the snapshot's own log index.
+    It tracks which entries it has applied, and skips them if they are replayed after a restart. It is therefore
+    harmless if the file already contains entries beyond the log index of its latest snapshot.
 
-    The file is the only local copy of the state. ``snapshot`` yields just a reference to it, and other nodes are sent
-    the result of ``export``.
+    The file is the only local copy of the state. ``snapshot`` yields only a reference to the file. When another node
+    needs the state, it is sent the copy that ``export`` produces.
     """
 
     size_bytes: int = Attribute("The approximate size of the file.")
@@ -79,7 +82,10 @@ class IFileReplicaMachine(IStateMachine):
         """Call ``done`` once all entries applied so far are in the file."""
 
     def takes(again: Callable[[], object]) -> bool:
-        """Return whether ``apply`` may be called now. If the disk is backlogged, call ``again`` once it catches up."""
+        """Return whether ``apply`` may be called now.
+
+        If too many writes are pending, return False, and call ``again`` when the disk has caught up.
+        """
 
     def sync() -> None:
         """Make the file durable for the next call to ``snapshot``. This runs in a worker thread, so it may block."""
@@ -87,13 +93,15 @@ class IFileReplicaMachine(IStateMachine):
     def export(index: int, level: int) -> Generator[bytes, None, None]:
         """Yield a verified copy of the state, which covers the entries up to ``index``. This runs in a worker thread.
 
-        Nodes of the feature level ``level`` must be able to use it.
+        ``level`` is the cluster's feature level. The copy must be in a format that every release at that level can
+        read.
         """
 
     def receive() -> Any:
-        """Return an object that stores another node's copy, in a worker thread.
+        """Return an object that stores a copy of the state received from another node. This runs in a worker thread.
 
-        It has the methods ``write(chunk)``, ``abort()`` and ``commit()``, which returns the chunk for ``restore``.
+        The object has the methods ``write(chunk)``, ``abort()`` and ``commit()``. ``commit`` returns a reference to the
+        stored copy, which is later passed to ``restore`` as its only chunk.
         """
 
     def diverged(why: str) -> None:
@@ -112,7 +120,10 @@ class IFileBackedStateMachine(IStateMachine):
         """Call ``done`` once all entries applied so far are in the file."""
 
     def takes(again: Callable[[], object]) -> bool:
-        """Return whether ``apply`` may be called now. If the disk is backlogged, call ``again`` once it catches up."""
+        """Return whether ``apply`` may be called now.
+
+        If too many writes are pending, return False, and call ``again`` when the disk has caught up.
+        """
 
     def copy() -> None:
         """Copy the state for the next call to ``snapshot``."""
@@ -125,8 +136,8 @@ class IRaftGroup(Interface):
     a ``RelayError``, and its ``outcome`` says whether to retry:
 
     - ``not_done``: The request is safe to retry.
-    - ``unknown``: The request may have been applied, or may be applied later. Retry only with the same (client,
-      sequence) pair, so that the state machine can detect the duplicate.
+    - ``unknown``: The request may have been applied, or may be applied later. Retry only with the same client ID and
+      sequence number, so that the state machine can detect the duplicate.
 
     Requests made in one reactor iteration are batched. No Deferreds are created.
     """
@@ -139,9 +150,11 @@ class IRaftGroup(Interface):
     applied: int = Attribute("The index of the last entry applied to the state machine.")
 
     def propose(data: bytes, done: Callable[[Any, RelayError | None], object]) -> None:
-        """Commit and apply ``data`` (1 to ``proposal_bytes_max`` bytes). ``done`` receives the local ``apply`` result.
+        """Append ``data`` to the log. Once this node has applied it, ``done`` receives the state machine's result.
 
-        Never raises. An invalid proposal is reported to ``done`` immediately.
+        ``data`` must be between 1 and ``proposal_bytes_max`` bytes long.
+
+        This method never raises. If the proposal is invalid, ``done`` receives the error.
         """
 
     def read_index(done: Callable[[None, RelayError | None], object]) -> None:
@@ -154,10 +167,10 @@ class IRaftGroup(Interface):
         """Return the role, leader, term, indexes and members. On the leader, include each member's progress."""
 
     def transfer(node: int, done: Callable[[None, RelayError | None], object]) -> None:
-        """Transfer leadership to the voter ``node``, or with 0 to the most up-to-date voter.
+        """Transfer leadership to the voter ``node``. On the leader, pass 0 to choose the most up-to-date voter.
 
-        A follower forwards the request to the leader. It succeeds when a new leader is known, and fails after an
-        election timeout.
+        A follower forwards the request to the leader. The request succeeds when the chosen node is known to be the
+        leader, and fails if that has not happened after two election timeouts.
         """
 
     def add_learner(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
@@ -173,14 +186,17 @@ class IRaftGroup(Interface):
         """
 
     def take_snapshot(done: Callable[[Any, RelayError | None], object]) -> None:
-        """Take a snapshot now, and discard the log entries that the previous snapshot also covers.
+        """Take a snapshot now, and discard the log entries up to the previous snapshot.
 
         ``done`` receives the log index of the new snapshot.
         """
 
 
 class IRaftReceiver(Interface):
-    """Receives events from the Raft transport. It is never called while a group is calling the transport."""
+    """Receives events from the Raft transport.
+
+    These methods are never called while a Raft group is in the middle of a call to the transport.
+    """
 
     def received(node: int, frame: bytes) -> None:
         """Handle a frame from ``node``. Raises ``RemoteProtocolError`` if it is invalid, which closes the link."""
@@ -192,19 +208,22 @@ class IRaftReceiver(Interface):
         """Report that the link to ``node`` is down. Undelivered frames are lost, and reconnection starts at once."""
 
     def unreachable(node: int) -> None:
-        """Report that reconnecting to ``node`` was refused, so it is not listening. Called once per outage."""
+        """Report that ``node`` refused a new connection, which shows that it is not running.
+
+        This is called once per outage.
+        """
 
 
 class IRaftTransport(Interface):
     """Sends Raft frames to other nodes, in priority classes called lanes.
 
-    While a link is up, the frames of one lane arrive whole, in order and at most once. Frames in a lower lane overtake
-    unsent frames in a higher one. If a frame is lost, so are all later frames on that link. ``send`` never invokes a
-    callback.
+    While a link is up, the frames of one lane arrive whole, in order and at most once. A lower lane number means a
+    higher priority, so a frame overtakes the unsent frames in lanes with higher numbers. If a frame is lost, so are all
+    later frames on that link. ``send`` never invokes a callback.
     """
 
     def send(node: int, lane: int, frame: bytes) -> bool:
-        """Queue ``frame``. Return False, having sent nothing, if there is no link or the lane's queue is full.
+        """Queue ``frame``. If there is no link or the lane's queue is full, send nothing and return False.
 
         Args:
             lane: 0 for urgent frames (heartbeats, votes, acknowledgements), 1 for entries, 2 for snapshots.
@@ -243,10 +262,10 @@ class IElections(Interface):
 
         Args:
             changed: Called after every change of state or leader.
-            value: Data that the other candidates see while this one leads.
+            value: Data that is visible to the other candidates while this candidate is the leader.
 
         Raises:
-            Conflict: It is already a candidate in this election.
+            Conflict: This node is already a candidate in this election.
             BadName: The election's name is invalid.
             LimitExceeded: A limit was reached.
         """

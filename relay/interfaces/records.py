@@ -8,9 +8,9 @@
     LastValue       ─▶ ILastValues.keep     ─▶ success or an error
     SessionChange   ─▶ ISessionStore.change ─▶ success or an error ─(after a restart)─▶ StoredSession
 
-Timestamps (``…_ms``) are Unix time in milliseconds, with 0 for "none". A ``frame`` is a message in the binary protocol
-encoding without its length, ``seq``, offset and epoch, so that it can be delivered without parsing the body. Stores
-write results into the records of a batch instead of allocating an object per message.
+Timestamps (``…_ms``) are Unix time in milliseconds, with 0 for "none". A ``frame`` is a message encoded in relay's
+binary protocol, but without its length prefix, ``seq``, offset and epoch. It can be delivered without parsing its body.
+To avoid allocating an object per message, a store writes its results into the same records that it was given.
 """
 
 from __future__ import annotations
@@ -26,7 +26,11 @@ from relay.wire import kinds
 PRIORITIES: Final = kinds.PRIORITY_LEVELS
 PRIORITY_DEFAULT: Final = 1
 LOAD_BYTES_MIN: Final = 1_048_576
-"""``IQueueStore.load`` returns a short page only at the end of the queue, or once the frames total this size."""
+"""The size at which ``IQueueStore.load`` may end a page early.
+
+A page has fewer messages than requested only if it reaches the end of the queue, or if its frames total at least this
+many bytes.
+"""
 
 
 class Retention(msgspec.Struct, frozen=True, gc=False):
@@ -47,10 +51,10 @@ class HistoryAppend(msgspec.Struct, gc=False):
     retention: Retention
     expires_ms: int = 0
     key: str = ""
-    """Idempotency key, unique in its channel until ``key_until_ms``; '' for none."""
+    """The idempotency key, or '' for none. Until ``key_until_ms``, the same key on this channel marks a duplicate."""
     key_until_ms: int = 0
     retained: bool = False
-    """Whether this becomes the channel's last value (retained message), which outlives history trimming."""
+    """Whether this becomes the channel's last value (retained message), which is kept when the history is trimmed."""
     context: Any = None
     offset: int = 0
     epoch: str = ""
@@ -58,14 +62,20 @@ class HistoryAppend(msgspec.Struct, gc=False):
     """Set if the key is a duplicate. Nothing was stored, and ``offset`` is that of the original message."""
     error: RelayError | None = None
     digest: int = 0
-    """A hash of the content (at most 63 bits; 0 if unknown). Reusing ``key`` with other content is a ``Conflict``."""
+    """A hash of the content (at most 63 bits; 0 if unknown).
+
+    If ``key`` is reused with a different hash, the append fails with ``Conflict``.
+    """
     more: Sequence[bytes] = ()
-    """The frames that follow ``frame`` at consecutive offsets, which makes this record a run. See ``IRunHistory``."""
+    """Further frames, to be stored after ``frame`` at consecutive offsets.
+
+    A record with several frames is called a run. See ``IRunHistory``.
+    """
     partly_stored: int = 0
-    """The number of frames of a run that were stored before ``error`` stopped the rest."""
+    """For a record with several frames, the number of frames that were stored before ``error`` occurred."""
 
     def split(self) -> list[HistoryAppend]:
-        """Return one record, with its own result, for each frame of this run."""
+        """Split a record that has several frames into one record per frame, each with its own result."""
         if not self.more:
             return [self]
         singles = [
@@ -124,7 +134,8 @@ class HistoryResult(msgspec.Struct, frozen=True, gc=False):
     Attributes:
         first: The oldest retained offset, or ``last`` + 1 if the history is empty.
         last: The highest offset ever assigned.
-        forgotten: A number that changes when the channel is evicted. Only set if the query's ``after`` is 0.
+        forgotten: A counter that changes whenever the channel is evicted from the store, so that an eviction can be
+            detected by comparing two results. It is set only if the query's ``after`` is 0.
         stale: Whether the page is from a replica that could not confirm that it is up to date.
     """
 
@@ -154,19 +165,28 @@ class LastValue(msgspec.Struct, frozen=True, gc=False):
 
 
 POSITIONS_PART: Final = "positions"
-"""The prefix of the parts of a stored session that hold its positions in durable channels."""
+"""A stored session consists of named parts. Those with this prefix hold the session's positions in durable channels."""
 
 
 class SessionChange(msgspec.Struct, gc=False):
-    """An update to one stored session. The caller assigns ``number``, which identifies it and is never reused."""
+    """An update to one stored session.
+
+    ``number`` identifies the session. The caller assigns it, and must never reuse it.
+    """
 
     number: int
     owner: tuple[str, str, str, str] | None = None
-    """Dialect, realm, user and device. If set, this is a full snapshot that replaces everything stored before."""
+    """The session's client protocol, realm, user and device.
+
+    If this is set, the update contains the complete session and replaces everything that was stored for it before.
+    """
     parts: dict[str, bytes] = {}
     """The parts of the session state that changed. An empty value deletes the part."""
     messages: list[tuple[int, bytes]] = []
-    """New frames with their positions in the session's stream. Equal objects in one batch are stored once."""
+    """New frames with their positions in the session's stream.
+
+    If several sessions in one batch have the same frame, it is stored only once.
+    """
     done: int = 0
     """Messages up to this position are deleted."""
     ends_ms: int = 0
@@ -188,7 +208,10 @@ class StoredSession(msgspec.Struct, frozen=True, gc=False):
 
 
 class OwnedSession(msgspec.Struct, frozen=True, gc=False):
-    """A stored session in a cluster, and the node incarnation (``holder``) that owns it."""
+    """A stored session in a cluster.
+
+    ``holder`` identifies the node process that owns it, and changes on every restart.
+    """
 
     number: int
     holder: str
@@ -210,11 +233,16 @@ class QueuePut(msgspec.Struct, gc=False):
     key: str = ""
     key_until_ms: int = 0
     queue_bytes_max: int = 0
-    """Fail with ``Full`` if the queue would exceed this size (0: no limit). Inboxes use ``store.user_bytes_max``."""
+    """The queue's size limit, or 0 for no limit. If it would be exceeded, the request fails with ``Full``.
+
+    Users' inboxes are limited by ``store.user_bytes_max``.
+    """
     context: Any = None
     number: int = 0
-    """The sequence number in the queue, from 1, never reused. An empty queue may be evicted when the number of queues
-    nears its limit; it then continues from a higher number.
+    """The message's sequence number in the queue. Numbers start at 1, and are never reused.
+
+    When the number of queues nears its limit, an empty queue may be evicted. If that queue is used again, its numbering
+    continues from a higher number, leaving a gap.
     """
     repeated: bool = False
     error: RelayError | None = None
@@ -282,5 +310,5 @@ class QueueState(msgspec.Struct, frozen=True, gc=False):
 
 
 def is_end(items: Sequence[QueueItem], limit: int) -> bool:
-    """Return whether ``items`` is the last page of the queue. ``limit`` is the limit that it was loaded with."""
+    """Return whether ``items`` is the last page of the queue. ``limit`` is the value that was passed to ``load``."""
     return not items or (len(items) < limit and sum(len(each.frame) for each in items) < LOAD_BYTES_MIN)

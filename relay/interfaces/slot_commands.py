@@ -7,8 +7,8 @@
     command   MessagePack [life, number, operation]
     append    ["append", [[realm, channel, frame, at_ms, retention, expires_ms, key, digest, retained, [frame…]]…]]
     purge     ["purge", realm, channel]
-    forget    ["forget", [[realm, channel, last]…]]     purge the channels with no newer publication
-    keys      ["keys", index]              expire the idempotency keys stored before ``index``
+    forget    ["forget", [[realm, channel, last]…]]     purge each channel whose last offset is still ``last``
+    keys      ["keys", index]              expire the idempotency keys stored up to ``index``
     last      ["last", [[realm, channel, frame, at_ms, expires_ms]…]]      last values; an empty frame deletes
     import    ["import", realm, channel, epoch, retention, last, [[offset, at_ms, expires_ms, frame]…], retained]
     records   ["records", origin, exclusive, [[position, record]…], end]       imported data; needs feature level 1
@@ -19,12 +19,16 @@
     sessions  ["sessions", holder, [frame…], [[number, owner, first, parts, [[position, frame index]…], done, …]…]]
     adopt     ["adopt", old holder, holder, [number…]]           take over the stored sessions of a lost node
     time      ["time", now_ms]             advance the time by which replicas delete expired data
-    audit     ["audit", now_ms]            the same, and each replica computes the digest of its state
+    audit     ["audit", now_ms]            advance the time, and make each replica compute a digest of its state
     digest    ["digest", node, index, digest]          a replica's result for the audit at ``index``
 
-``life`` is a random ID for an unbroken run of proposals from one node, and ``number`` counts the commands of that run
-from 1. A command is applied only if it is the next in its run. It is therefore applied once and in order, however often
-it is proposed. The result depends only on the command and the state, never on a clock or the configuration.
+``life`` and ``number`` are used to detect duplicates. A node numbers its commands consecutively from 1, and ``life`` is
+a random ID for that sequence of commands. A command is applied only if its number is the next one in its sequence. Each
+command is therefore applied once and in order, even if it is proposed several times. A command's result depends only on
+the command and the stored state, never on a clock or on the configuration.
+
+Some commands need feature level 1. They may be proposed only when every node in the cluster runs a release that
+supports them.
 """
 
 from __future__ import annotations
@@ -55,7 +59,8 @@ Whole = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 class AppendRow(msgspec.Struct, array_like=True, gc=False):
     """The log encoding of a ``HistoryAppend``. ``retention`` is (messages, bytes, milliseconds).
 
-    ``more`` must be empty below feature level 1, because earlier releases would ignore it.
+    ``more`` holds further frames for the same channel. It must be empty unless the cluster's feature level is at least
+    1, because earlier releases would ignore it.
     """
 
     realm: str
@@ -107,8 +112,9 @@ class ImportedPublication(msgspec.Struct, array_like=True, gc=False):
 class Import(msgspec.Struct, array_like=True, tag="import"):
     """Import a batch of the history that a node stored before it joined the cluster.
 
-    Batches come oldest first, and the final one carries the last value. A channel that is new to the cluster keeps its
-    epoch and offsets. Otherwise the publications are appended to the existing history.
+    The oldest batch is imported first, and the final batch includes the channel's last value (retained message). If the
+    channel does not exist in the cluster yet, it keeps its epoch and offsets. Otherwise the publications are appended
+    to the existing history.
 
     Only earlier releases propose this command, but it may still be in a log. ``ImportRecords`` has replaced it.
     """
@@ -123,11 +129,14 @@ class Import(msgspec.Struct, array_like=True, tag="import"):
 
 
 class ImportEnd(msgspec.Struct, array_like=True):
-    """Ends an import. It applies to names that the imported data does not contain.
+    """Marks the end of an import.
+
+    Its fields apply to the channels and queues that the imported data does not contain.
 
     Attributes:
-        queue_floor: New queues number their messages from above this.
-        deletions: Added to the count of deleted channels, which makes the clients of empty channels resynchronize.
+        queue_floor: The message numbers in newly created queues must be higher than this.
+        deletions: The amount to add to the counter of deleted channels. A change in that counter makes the subscribers
+            of empty channels resynchronize.
     """
 
     queue_floor: Whole
@@ -135,11 +144,12 @@ class ImportEnd(msgspec.Struct, array_like=True):
 
 
 class ImportRecords(msgspec.Struct, array_like=True, tag="records"):
-    """Store records from a backup or a formerly standalone node, except those that the group already has.
+    """Store records from a backup or a formerly standalone node, skipping any that this slot has already imported.
 
     Attributes:
         origin: Identifies the imported data.
-        exclusive: Whether the cluster is waiting for the import, so that offsets and message numbers can be kept.
+        exclusive: Whether the cluster is waiting for the import to finish before it stores other data. If so, the
+            imported offsets and message numbers can be kept.
         records: Each record with its position in the imported data, in increasing order.
     """
 
@@ -150,7 +160,11 @@ class ImportRecords(msgspec.Struct, array_like=True, tag="records"):
 
 
 class ImportResult(msgspec.Struct):
-    """The result of ``ImportRecords``: the position of the group's last record, and the changes to its queues."""
+    """The result of ``ImportRecords``.
+
+    ``position`` is the position of the last record that this slot has imported. ``changes`` lists the changes that the
+    command made to the slot's queues.
+    """
 
     position: int
     changes: list[QueuePut | QueueSettlement | Pause]
@@ -241,7 +255,10 @@ class SessionRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class UpdateSessions(msgspec.Struct, array_like=True, tag="sessions", gc=False):
-    """Update the stored sessions that ``holder`` owns. ``holder`` identifies one run of a node process."""
+    """Update the stored sessions that ``holder`` owns.
+
+    ``holder`` identifies a node's process, and changes whenever the node restarts.
+    """
 
     holder: str
     frames: list[bytes]
@@ -249,7 +266,7 @@ class UpdateSessions(msgspec.Struct, array_like=True, tag="sessions", gc=False):
 
 
 class AdoptSessions(msgspec.Struct, array_like=True, tag="adopt"):
-    """Transfer stored sessions from the node incarnation ``before`` to ``holder``.
+    """Transfer stored sessions from the node process ``before`` to the node process ``holder``.
 
     Sessions that ``before`` no longer owns are left alone.
     """
@@ -260,13 +277,16 @@ class AdoptSessions(msgspec.Struct, array_like=True, tag="adopt"):
 
 
 class AdvanceTime(msgspec.Struct, array_like=True, tag="time"):
-    """Set the time by which the replicas delete expired data. It needs feature level 1."""
+    """Set the current time, which the replicas use to decide what has expired. It needs feature level 1."""
 
     now_ms: Whole
 
 
 class Audit(msgspec.Struct, array_like=True, tag="audit"):
-    """Set the time like ``AdvanceTime``, and make each replica compute its digest. It needs feature level 1."""
+    """Set the time like ``AdvanceTime``, and make each replica compute a digest (hash) of its state.
+
+    It needs feature level 1.
+    """
 
     now_ms: Whole
 
@@ -302,7 +322,8 @@ Operation = (
 class Command(msgspec.Struct, array_like=True):
     """One log entry: an operation and the two numbers that are used to detect duplicates of it.
 
-    ``life`` identifies an unbroken run of proposals from one node, and ``number`` is the position in that run.
+    ``life`` identifies a sequence of consecutively numbered commands from one node, and ``number`` is this command's
+    position in that sequence.
     """
 
     life: Whole
@@ -312,11 +333,11 @@ class Command(msgspec.Struct, array_like=True):
 
 encode: Final = msgspec.msgpack.Encoder().encode
 decode: Final = msgspec.msgpack.Decoder(Command).decode
-"""Raises ``msgspec.DecodeError``."""
+"""Decode a ``Command`` from a log entry. Raises ``msgspec.DecodeError``."""
 
 
 _retention: Final = lru_cache(maxsize=256)(Retention)
-"""Interns ``Retention`` objects: there are few distinct ones, and stores compare them by identity."""
+"""Returns a cached ``Retention``, so that equal limits share one object. Stores compare these objects by identity."""
 
 
 def appends_of(batch: Iterable[HistoryAppend]) -> Appends:

@@ -40,13 +40,15 @@ class IHistory(Interface):
 
     - A channel's offsets are 1, 2, 3 … without gaps, in submission order. A failed append uses no offset, and no
       offset is assigned twice, even after a crash.
-    - A channel's ``epoch`` is created with its first publication, and changes if its log is lost or purged. A
-      position consists of an offset and its epoch.
-    - When ``done`` is called, records without an error are stored: synced to disk, or in memory for a memory store.
-      Records with an error were not stored (outcome ``not_done``), or may have been (``unknown``).
-    - ``done`` is called in the reactor thread, once per batch, in submission order. A memory store calls it
-      synchronously. So does any store that rejects a batch because it is closed, or because too many rejected
-      batches are already waiting. No method blocks.
+    - A channel's ``epoch`` is the ID of its log. It is created with the first publication, and changes if the log is
+      lost or purged. An offset is meaningful only together with its epoch.
+    - When ``done`` is called, every record without an error has been stored. For a store on disk, that means that it
+      has been synced. A record with an error was not stored if the error's outcome is ``not_done``, but may have been
+      stored if the outcome is ``unknown``.
+    - ``done`` is called in the reactor thread, once per batch, in submission order. It may be called synchronously. A
+      memory store always does that. Other stores do it when they reject a batch because they are closed, or because too
+      many rejected batches are already waiting to be reported.
+    - No method blocks.
     - Retention and expiry are enforced in the background, in small steps, so a read may return publications that
       exceed the limits.
     """
@@ -69,18 +71,19 @@ class IHistory(Interface):
 
 
 class ISharedHistory(IHistory):
-    """A history shared by several nodes, with a single log, epoch and order.
+    """A history that several nodes share, so that they all see the same publications in the same order.
 
-    Every node is notified of every stored publication and then delivers it to its own clients. The caller of ``append``
-    must therefore not deliver it.
+    Every node is notified of every stored publication and then delivers it to its own clients. This includes the node
+    that called ``append``, so the caller must not also deliver the publication itself.
     """
 
 
 class IRunHistory(IHistory):
-    """A history that accepts runs: records that hold several frames for one channel (``HistoryAppend.more``).
+    """A history that can store several frames for one channel from a single record.
 
-    A run passes through the store as one item, so that most of the cost is paid once rather than for each frame. It has
-    no idempotency key and is not retained. Its ``offset`` is that of its first frame.
+    Such a record is called a run, and its additional frames are in ``HistoryAppend.more``. A run passes through the
+    store as one item, so most of the overhead is paid once and not for each frame. A run cannot have an idempotency
+    key, and cannot become the channel's last value. Its ``offset`` is the offset of its first frame.
     """
 
     def takes_run(realm: str, channel: str, count: int, size: int) -> bool:
@@ -94,13 +97,14 @@ class IEventHistory(IHistory):
         """Store ``event``, and set its ``offset`` and ``epoch`` as ``append`` would.
 
         The event must not have any optional fields yet. It does not expire, and does not become the channel's last
-        value. If this raises ``Full``, the event still has no fields.
+        value. If this method raises ``Full``, the event is left without optional fields.
         """
 
     def has_room(realm: str, channel: str, retention: Retention, count: int, size: int) -> bool:
-        """Return whether ``keep_all`` may be called with up to ``count`` events of ``size`` bytes in all.
+        """Return whether ``keep_all`` may be called with up to ``count`` events of ``size`` bytes in total.
 
-        It may not if the history does not exist yet, has another retention, or is close to a limit of the store.
+        The result is False if the channel has no history yet, if its history uses a different ``retention``, or if the
+        store is nearly full.
         """
 
     def keep_all(
@@ -113,23 +117,25 @@ class IHistoryCatalog(Interface):
     """Lists the channels of a history that is stored in this process. ``done`` works as in ``IHistory``."""
 
     def names(realm: str, after: str, done: Callable[[tuple[Sequence[str], str] | RelayError], None]) -> None:
-        """List the next channels whose names sort after ``after``.
+        """List one page of the channels whose names sort after ``after``.
 
-        ``done`` receives the names, in any order, and ``after`` for the next call, or "" if there are no more. A store
-        may include earlier names, and channels whose publications have all expired.
+        ``done`` receives two values. The first is the list of names, in any order. The second is the value of ``after``
+        for the next page, or "" if this is the last page. The list may also include names that sort earlier, and
+        channels whose publications have all expired.
         """
 
     def counts(realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
-        """Count the stored publications of each of ``names`` that has any."""
+        """Count the stored publications of each channel in ``names``. Channels without publications are omitted."""
 
 
 class IQueueStore(Interface):
     """Stores queue messages, by realm and queue, until they are acknowledged.
 
     ``done`` and errors work as in ``IHistory``. A stored message survives any crash until it is ``ACKED``, expires or
-    is purged. A confirmed settlement is never undone by a crash. Message numbers increase in submission order and are
-    never reused, although a queue that was empty may skip some. Leases are not stored, so all unsettled messages are
-    waiting again after a restart.
+    is purged. Once a call to ``settle`` has been confirmed, a crash cannot undo it. Message numbers increase in
+    submission order and are never reused, although a queue may skip some numbers after it has been empty. The store
+    does not record which messages have been delivered to a consumer, so all unacknowledged messages are waiting again
+    after a restart.
     """
 
     def put(batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
@@ -148,8 +154,8 @@ class IQueueStore(Interface):
     ) -> None:
         """Load up to ``limit`` unexpired messages with numbers above ``after``, in ascending order.
 
-        With ``dead``, load dead letters instead of waiting messages. Large messages may shorten the page; see
-        ``relay.interfaces.records.is_end``.
+        If ``dead`` is true, load dead letters instead of waiting messages. A page may have fewer than ``limit``
+        messages if they are large; see ``relay.interfaces.records.is_end``.
         """
 
     def states(done: Callable[[Sequence[QueueState] | RelayError], None]) -> None:
@@ -188,7 +194,7 @@ class ISessionStore(Interface):
         """Apply a batch of session updates."""
 
     def take() -> Sequence[StoredSession]:
-        """Return the sessions found when the store was opened. Works only once."""
+        """Return the sessions found when the store was opened. This works only once."""
 
 
 class ISessionHolder(Interface):
@@ -205,7 +211,8 @@ class ISharedSessions(ISessionStore):
     """A session store that is replicated across a cluster, so that sessions survive the loss of a node.
 
     Each session is owned by one node, and passes to another if that node is lost. Only the owner's updates are applied.
-    Session numbers are cluster-wide. ``done`` is called in batch order. A failed batch may be partly stored.
+    Session numbers are cluster-wide. ``done`` is called in the order in which the batches were submitted. A failed
+    batch may be partly stored.
     """
 
     first: int = Attribute("This node assigns the session numbers that follow this one.")
@@ -214,15 +221,17 @@ class ISharedSessions(ISessionStore):
     def claim(
         device: tuple[str, str, str], done: Callable[[OwnedSession | RelayError | None], object], abandoned: int = 0
     ) -> None:
-        """Take over the session of a (realm, user, device) if its node is lost, or its number is ``abandoned``.
+        """Look up the session of ``device``, a (realm, user, device name) tuple, and take it over if its owner is lost.
 
-        ``done`` receives an error, None if there is no such session, or the session together with the node that owned
-        it at the time of the lookup.
+        ``abandoned`` is the number of a session that should be taken over even if its owner is reachable.
+
+        ``done`` receives an ``OwnedSession``, which names the node that owned the session at the time of the lookup. It
+        receives None if the device has no session, or an error if the lookup failed.
         """
 
 
 class IPresence(Interface):
-    """Stores when each user was last seen. The core derives who is online now from its sessions.
+    """Stores when each user was last seen. The core knows from its own sessions which users are currently online.
 
     A crash may lose the last few seconds of updates. ``done`` works as in ``IHistory``.
     """
@@ -234,4 +243,7 @@ class IPresence(Interface):
         """
 
     def last_seen(realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
-        """Look up a user's last-seen Unix time in ms. It is 0 for unknown or evicted users (``store.users_max``)."""
+        """Look up a user's last-seen Unix time in ms.
+
+        The time is 0 if the user is unknown, or was evicted because of the limit ``store.users_max``.
+        """

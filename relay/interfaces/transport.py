@@ -18,13 +18,14 @@ if TYPE_CHECKING:
 class IPeer(Interface):
     """The core's handle on one live connection. It is a separate object from the Twisted protocol.
 
-    Frames are written in the order of ``send``. Those sent in one reactor iteration share a single write where
-    possible. Nothing is sent after ``close``.
+    Frames are written in the order of ``send``. Frames that are sent in the same reactor iteration are combined into a
+    single write where possible. Nothing is sent after ``close``.
 
-    Some frames can go stale: those that have a conflation ``key``, have an expiry or may be dropped. They cannot be
-    dropped once they reach a lower-level buffer, such as the socket's. A peer that can keep those buffers small should
-    provide a ``freshen()`` method that does so, and set its ``fresh`` attribute to False. The core then calls
-    ``freshen()`` before it sends the first frame that can go stale.
+    Some frames should be dropped if they wait too long for a slow client. These are frames that have a conflation
+    ``key``, frames that have an expiry time, and frames that are marked as droppable. A frame can no longer be dropped
+    once it has reached a lower-level buffer, such as the socket's. If a peer is able to keep those buffers small, it
+    should provide a method ``freshen()`` that does so, and set its attribute ``fresh`` to False. The core then calls
+    ``freshen()`` before it sends the first such frame.
     """
 
     transport: str = Attribute("tcp, tls, unix, ws, wss …: the label of the transport.")
@@ -62,7 +63,7 @@ class IPeer(Interface):
         """Return the number of session frames that never reached the transport. Always 0 while it is connected."""
 
     def hung_up() -> bool:
-        """Return whether the client is known to have closed the connection, even if unread data precedes the close."""
+        """Return whether the client is known to have closed the connection, even if some of its data is unread."""
 
     def watch(overflowed: Callable[[], None], skip_frame: Callable[[int], Frame]) -> None:
         """Install the core's callbacks for the slow-consumer policy.
@@ -75,11 +76,14 @@ class IPeer(Interface):
     def challenge(question: Any) -> Awaitable[Any]:
         """Send an authentication challenge to the client, and return its response.
 
-        Raises ``Unsupported`` if the dialect has no challenges.
+        Raises ``Unsupported`` if the client's protocol does not support challenges.
         """
 
     def pause(why: str) -> None:
-        """Stop reading from the peer for the reason ``why``. Reading stays paused until ``resume`` clears every reason.
+        """Stop reading from the peer.
+
+        ``why`` names the reason. Several reasons can apply at once, and reading stays paused until ``resume`` has been
+        called for each of them.
         """
 
     def resume(why: str) -> None:
@@ -89,7 +93,7 @@ class IPeer(Interface):
         """Flush and close the transport. Abort it if the peer does not read the remaining data within a few seconds.
 
         ``reason`` is a close reason from ``relay.wire.kinds``. The core has already sent the goodbye frame, if the
-        dialect has one. ``IConnection.lost`` is called once, later.
+        client's protocol has such a frame. ``IConnection.lost`` is called once, after this method has returned.
         """
 
 
@@ -99,7 +103,7 @@ class IConnection(Interface):
     heard: bool = Attribute("Set by the transport on activity other than a message, and reset by the core.")
 
     def receive(message: Message) -> None:
-        """Handle a decoded message, in arrival order. Never raises because of the peer's input."""
+        """Handle a decoded message, in arrival order. Invalid input from the peer never makes this raise."""
 
     def failed(error: RelayError) -> None:
         """Report invalid input. The core sends a goodbye frame and closes the connection."""
@@ -112,7 +116,10 @@ class IAdmission(Interface):
     """Admission control: the entry point through which transports pass new connections to the core."""
 
     def admit(address: str, listener: str) -> int:
-        """Return 0 to accept a connection from ``address``, or a close reason. Called before a protocol is built."""
+        """Decide whether to accept a connection from ``address``. This is called before a protocol object is created.
+
+        Return 0 to accept the connection, or a close reason to refuse it.
+        """
 
     def connected(peer: IPeer) -> IConnection:
         """Register a new connection and start its handshake timeout. Return the object that receives its input."""
