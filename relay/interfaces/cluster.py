@@ -25,13 +25,15 @@ class IStartupSync(Interface):
     over: bool = Attribute("Whether the phase has finished, so that clients may be served.")
 
     def after(function: Callable[[], object]) -> None:
-        """Call ``function`` when the phase finishes. Only valid while ``over`` is False."""
+        """Call ``function`` when the phase finishes. Do not call this method once ``over`` is True."""
 
 
 class IRemoteNodes(Interface):
     """The core's interface to the other nodes. ``Hub.remote_nodes`` is None on a standalone node.
 
-    Messages arrive in order, and never overtake earlier ``IDirectory`` updates. They are lost if the link fails.
+    Messages arrive in the order in which they were sent. A node also receives all earlier changes to this node's
+    subscriptions, users and providers (see ``IDirectory``) before it receives a message. Messages are lost if the link
+    between the nodes fails.
 
     A set of nodes is represented as a bitmask with one bit per node.
 
@@ -49,25 +51,37 @@ class IRemoteNodes(Interface):
 
         Args:
             sender: The publishing ``Session``, or None. It is paused if a receiving node cannot keep up.
-            mark: The trace ID, which is sent as the target's ``way``.
+            mark: The trace ID. On the link, it is sent in the field ``way`` of the message's ``Target``.
         """
 
     def tell(realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
         """Send ``message`` to the recipients that ``target`` describes."""
 
     def event_route(realm: str, channel: str) -> LinkRoute | None:
-        """Return the fast path's equivalent of ``publish``, or None if no other node has subscribers."""
+        """Return a route with which the C fast path can forward publications, as ``publish`` would.
+
+        Return None if no other node has subscribers to ``channel``.
+        """
 
     def push_route(realm: str, user: str) -> LinkRoute | None:
-        """Return the fast path's equivalent of ``tell`` for ``user``, or None if the user is on no other node."""
+        """Return a route with which the C fast path can forward messages to ``user``, as ``tell`` would.
+
+        Return None if the user has no sessions on other nodes.
+        """
 
     def call_route(
         node: int, realm: str, target: Target, sender: Any, plan: object, fields: Fields | None, is_only: bool
     ) -> CallRoute:
-        """Return the fast path's equivalent of ``pull``. The last three arguments are stored in the result."""
+        """Return a route with which the C fast path can forward calls to ``node``, as ``pull`` would.
+
+        ``plan``, ``fields`` and ``is_only`` are stored unchanged in the route; see ``CallRoute``.
+        """
 
     def await_counts(nodes: int, done: Done) -> int:
-        """Start waiting for the delivery counts of a record for ``nodes``, and return the number that it must have."""
+        """Arrange for ``done`` to be called when ``nodes`` have reported how many sessions a message reached.
+
+        Return the request number that the caller must send with the message.
+        """
 
     def others() -> Sequence[NodeInfo]:
         """Return the other nodes, including recently lost ones."""
@@ -75,14 +89,14 @@ class IRemoteNodes(Interface):
     def groups(realm: str, name: str) -> dict[str, tuple[int, ...]]:
         """Return the shared subscriptions that match channel ``name``.
 
-        Each comes with a bitmask of the nodes on which it has subscribers.
+        For each shared subscription, the result also identifies the nodes on which it has subscribers.
         """
 
     def find(realm: str, target: Target, passed: int = 0) -> int:
         """Return a bitmask of the nodes that host ``target``, or 0 if there are none.
 
         Args:
-            passed: Bitmask of nodes to skip because they reported that they do not have it.
+            passed: Bitmask of nodes to skip because they reported that they do not host the target.
         """
 
     def choose(realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: int) -> int:
@@ -100,7 +114,10 @@ class IRemoteNodes(Interface):
         """Return a bitmask of the other nodes that ``choose`` considers for a call without a label or key."""
 
     def policy(realm: str, name: str) -> str:
-        """Return the policy with which other nodes provide procedure ``name``, or "" if none does."""
+        """Return the load-balancing policy of the providers of procedure ``name`` on other nodes.
+
+        Return "" if no other node provides the procedure.
+        """
 
     def prevails(realm: str, name: str) -> bool:
         """Return whether a node with a higher number provides the procedure ``name``.
@@ -112,17 +129,17 @@ class IRemoteNodes(Interface):
         node: int, realm: str, target: Target, message: Message, sender: Any,
         on_reply: Callable[[Message | None], object],
     ) -> Callable[..., None]:
-        """Forward a call to ``node``. The callback receives each reply, or None if the node is lost.
+        """Forward a call to ``node``. ``on_reply`` receives each reply, or None if the node is lost.
 
         Returns:
-            A function that cancels the call or, if given a message, sends it as the call's next part. Multi-part calls
-            require ``knows(PARTS)``.
+            A function that controls the call. Without an argument, it cancels the call. With a message, it sends that
+            message as the call's next part. Multi-part calls may be used only if ``knows(PARTS)`` is true.
         """
 
     def when_told(function: Callable[[], object]) -> None:
         """Call ``function`` once the other nodes have received all ``IDirectory`` updates made so far.
 
-        If that takes too long, ``function`` is called after a short timeout.
+        If some node does not confirm this within a short timeout, ``function`` is called anyway.
         """
 
     def expect(
@@ -138,16 +155,20 @@ class IRemoteNodes(Interface):
         """
 
     def moved(session: str, here: bool) -> None:
-        """Record that a session has migrated to this node or has left it again.
+        """Record that a session has migrated to this node, if ``here`` is true, or that it has left again.
 
-        Such a session cannot be located by its ID, which names the node on which it started.
+        A session is normally located by its ID, which names the node on which it started. A session that has migrated
+        has to be tracked explicitly.
         """
 
     def knows(what: str) -> bool:
-        """Return whether all other nodes support the feature ``what``, which older versions of relay lack."""
+        """Return whether all other nodes support the feature ``what``. Nodes that run an older release may not."""
 
     def was_paused() -> bool:
-        """Return whether this process has just continued after a pause, so that what it reads may be old."""
+        """Return whether this process has just resumed after being suspended or stalled.
+
+        If so, the data that is waiting in its sockets may be out of date.
+        """
 
     def crowded(node: int) -> bool:
         """Return whether the link to ``node`` is congested, so that non-urgent traffic should wait."""
@@ -157,7 +178,8 @@ class IRemoteNodes(Interface):
     ) -> int:
         """Send a presence query to the other nodes.
 
-        ``done`` receives a function that returns their current responses, and the number of nodes that did not respond.
+        ``done`` receives two arguments. The first is a function that returns the responses received so far. The second
+        is the number of nodes that did not respond.
         """
 
     def watched(realm: str, name: str, watched: bool) -> None:
@@ -169,7 +191,7 @@ class IRemoteNodes(Interface):
     def occupied(realm: str, name: str, occupied: bool) -> bool:
         """Report that a channel gained its first local member or lost its last.
 
-        A user is reported as the channel ``$user.NAME``.
+        When a user comes online or goes offline, this is called with the channel name ``$user.NAME``.
 
         Returns:
             False if the channel has members on other nodes.
@@ -180,7 +202,10 @@ class IQueueRouting(Interface):
     """Routes queue requests among the nodes of a cluster, including this one. Each queue has one leader node."""
 
     def leader(realm: str, queue: str) -> int:
-        """Return the last known leader of the queue with this stored name, or 0 if there is none."""
+        """Return the last known leader of a queue, or 0 if none is known.
+
+        ``queue`` is the queue's name in the store.
+        """
 
     def leads(realm: str, queue: str) -> bool:
         """Return whether this node leads the queue and has loaded its state."""
@@ -199,32 +224,41 @@ class ILocalNode(Interface):
     lane: Callable[..., tuple[int, int]] | None = Attribute("The C fast path's ``arrive``, bound to its ``Lane``.")
 
     def publish(realm: str, event: Message) -> int:
-        """Deliver ``event`` to the local subscribers of its channel, and return how many it reached."""
+        """Deliver ``event`` to the local subscribers of its channel, and return how many of them received it."""
 
     def tell(realm: str, target: Target, message: Message) -> tuple[int, int] | Deferred[int]:
-        """Deliver ``message`` to ``target``, and return the numbers of sessions addressed and reached.
+        """Deliver ``message`` to ``target``.
 
-        Returns a Deferred instead if the message must be stored first.
+        Return two numbers: the sessions to which the message was addressed, and the sessions that it reached. If the
+        message must be stored first, return a Deferred instead.
         """
 
     def pull(realm: str, target: Target, message: Message, reply: Callable[[Message], object]) -> Callable[..., None]:
         """Pass a call to a local provider or session. Raises ``RelayError`` if that is not possible.
 
         Returns:
-            A function that cancels the call or, for a multi-part call, accepts its next part.
+            A function that cancels the call. For a multi-part call, pass it a message to deliver the next part.
         """
 
     def linked(node: int) -> None:
-        """Report that messages can be sent to ``node``, a one-bit mask, for the first time or again."""
+        """Report that the link to ``node`` has been established or restored. ``node`` is a bitmask with one bit set."""
 
     def reconcile() -> None:
-        """Resolve conflicts with the registrations of a node that has appeared or returned."""
+        """Resolve conflicts between exclusive providers, after another node has joined or reconnected.
+
+        If both nodes have an exclusive provider of the same procedure, the losing local provider is removed.
+        """
 
     def fenced() -> bool:
-        """Return whether some messages from other nodes are being dropped as late, which ``lane`` cannot do."""
+        """Return whether this node is discarding messages that arrive too late after a session migration.
+
+        The C fast path (``lane``) cannot filter those messages, so it must not be used while this is true.
+        """
 
     def devices() -> Iterator[tuple[str, str, str, str, bool]]:
-        """Yield the realm, user, device name, session age and connectedness of each device that has a session.
+        """Yield a tuple for each device that has a session on this node.
+
+        The tuple holds the realm, the user, the device name, the session's age and whether the client is connected.
 
         The age is a sortable string, as returned by ``relay.core.internode.outbound.age_of``.
         """
@@ -233,11 +267,14 @@ class ILocalNode(Interface):
         """Answer a presence query about this node. ``done`` receives the result or a ``RelayError``."""
 
     def occupied(realm: str, name: str, occupied: bool) -> None:
-        """Report that a channel with no local members gained its first remote member or lost its last."""
+        """Report that a channel gained its first member on another node, or lost its last such member.
+
+        This is called only for channels that have no members on this node.
+        """
 
 
 class IRemoteAdmin(Interface):
-    """Handles admin requests forwarded by other nodes. ``Hub.operators`` is None until one is installed."""
+    """Handles admin requests forwarded by other nodes. ``Hub.operators`` is None until a handler is installed."""
 
     def pull(message: Message, reply: Callable[[Message], object]) -> Callable[[], None]:
         """Run the admin operation in ``message``, and return a function that cancels it. Raises ``RelayError``."""
@@ -250,7 +287,10 @@ class IRemoteAdmin(Interface):
 
 
 class ISignaling(Interface):
-    """Signaling for peer-to-peer calls (``relay.nat.signaling``). ``Hub.calls`` is None until it is created."""
+    """Signaling for peer-to-peer calls (``relay.nat.signaling``).
+
+    ``Hub.calls`` is None until the signaling service is created.
+    """
 
     def pull(realm: str, session: str, message: Message, reply: Callable[[Message], object]) -> Callable[[], None]:
         """Handle a signaling request, and return a function that cancels it. Raises ``RelayError``.
@@ -264,7 +304,10 @@ class IRooms(Interface):
     """Receives game room traffic from other nodes. ``Hub.rooms`` is None on a node without rooms."""
 
     def told(node: int, realm: str, target: Target, message: Message) -> None:
-        """Handle a one-way message for a local room or session. ``node`` is the sender, as a one-bit node mask."""
+        """Handle a one-way message for a local room or session.
+
+        ``node`` identifies the sending node. It is a bitmask with one bit set.
+        """
 
     def asked(realm: str, message: Message, reply: Callable[[Message], object]) -> None:
         """Handle a request from another node, and pass the response to ``reply``."""

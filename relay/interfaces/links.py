@@ -1,7 +1,11 @@
-"""The state of message links that the routing layer shares with the core and its C fast path.
+"""The state of the links between nodes, as far as the routing layer shares it with the core and the C fast path.
 
-The fast path reads and changes these slots directly (``relay/core/fastpath/links.c`` and ``remote_calls.c``), and
-leaves them as the Python code would. Either path can therefore finish a call that the other one began.
+A link carries messages to another node in the form of records. The fast path is the C extension that handles common
+messages without running Python code. It reads and changes the attributes of these classes directly (see
+``relay/core/fastpath/links.c`` and ``remote_calls.c``), and leaves them in the same state as the Python code would. A
+call that starts in C can therefore finish in Python, and vice versa.
+
+A single node is identified by a "one-bit mask", which is a bitmask of nodes with only that node's bit set.
 """
 
 from __future__ import annotations
@@ -17,24 +21,30 @@ from relay.util.request_table import RequestTable, TrackedRequest
 from relay.wire.message import Fields, Message
 
 ANY_SIZE: Final = 1 << 60
-"""The ``bytes_max`` of routes for calls and replies, which are never dropped."""
+"""A value of ``LinkRoute.bytes_max`` that imposes no limit.
+
+It is used for calls and replies, which are never dropped.
+"""
 
 OnReply = Callable[[Message | None], object]
 """Receives each reply to a call, or None if the providing node is lost."""
 LoadKey = tuple[int, str]
-"""Identifies the calls to one procedure on one node: the node as a one-bit mask, and the procedure's key."""
+"""The key under which the calls to one procedure on one node are counted.
+
+It consists of the node, as a one-bit mask, and the name or pattern under which the procedure is registered.
+"""
 
 
 class LinkRoute(msgspec.Struct, frozen=True, gc=False):
-    """Tells the fast path how to turn a batch of frames into records, and where to send them.
+    """Tells the fast path how to encode a client's frames as link records, and to which nodes to send them.
 
-    It is valid only while the current read is being handled.
+    A route is valid only while the data from the current socket read is being handled.
 
     Attributes:
-        op, realm, target: The parts that all the records share.
+        op, realm, target: The header fields, which are the same in all the records.
         nodes: A bitmask of the receiving nodes.
-        bytes_max: The most that may be sent without checking the links again.
-        send: Queues the joined records, given their bytes and their number.
+        bytes_max: The number of bytes that may be sent without checking the links again.
+        send: A function that queues records. It takes the concatenated records and the number of records.
     """
 
     op: int
@@ -46,14 +56,15 @@ class LinkRoute(msgspec.Struct, frozen=True, gc=False):
 
 
 class NodeLink(ABC):
-    """The calls in flight between this node and one other.
+    """The calls in flight between this node and one other node.
 
     Attributes:
         node: The other node, as a one-bit mask.
         outgoing: This node's calls, by number. All links share this table.
-        in_flight: The number of those calls, for load balancing. All links share this table.
-        incoming: The other node's calls, by number. Each value accepts the call's next part, or cancels the call if it
-            is given none.
+        in_flight: The number of outgoing calls for each node and procedure, which is used for load balancing. All links
+            share this table.
+        incoming: The other node's calls, by number. Each value is a function. Pass it a message to deliver the call's
+            next part, or call it without an argument to cancel the call.
         replies: The route for replies to the other node's calls.
     """
 
@@ -78,17 +89,21 @@ class NodeLink(ABC):
 
     @abstractmethod
     def send_counts(self, counts: list[tuple[int, int, int]], are_events: bool) -> None:
-        """Acknowledge pushes or events. Each item is a record's number, and the sessions addressed and reached."""
+        """Acknowledge one-way messages or publications.
+
+        Each item of ``counts`` holds the request number of a record, the number of sessions to which it was addressed,
+        and the number of sessions that it reached.
+        """
 
 
 class CallRoute(LinkRoute, frozen=True, gc=False):
-    """A ``LinkRoute`` for calls, with the parts that their pending-call objects share.
+    """A ``LinkRoute`` for calls. It also holds the values that the fast path needs to track each call.
 
     Attributes:
-        load: The calls' key in ``NodeLink.in_flight``. ``send`` counts them there.
+        load: The key under which ``send`` counts the calls in ``NodeLink.in_flight``.
         plan: The core's ``CallPlan``.
         fields: The fields of a call that has no metadata.
-        is_only: Whether no other node could have been chosen, so that the next call may use the same route.
+        is_only: Whether this was the only node that could be chosen. If so, the next call may use the same route.
     """
 
     link: NodeLink
@@ -99,12 +114,16 @@ class CallRoute(LinkRoute, frozen=True, gc=False):
 
 
 class OutgoingCall(TrackedRequest, msgspec.Struct, eq=False):
-    """A call that this node has sent. Call it to send the next part, or without an argument to cancel it.
+    """A remote procedure call that this node has sent.
+
+    The object is callable. Pass it a message to send the next part, or invoke it without an argument to cancel the
+    call.
 
     Attributes:
         node: The providing node, as a one-bit mask.
         load: The call's key in ``NodeLink.in_flight``.
-        on_reply: It is set to None when the call ends, because it usually refers back to this object.
+        on_reply: The callback for replies. It usually refers back to this object, so it is set to None when the call
+            ends in order to break the reference cycle.
     """
 
     node: int
@@ -119,7 +138,7 @@ class OutgoingCall(TrackedRequest, msgspec.Struct, eq=False):
 
 
 class ReplyPath(msgspec.Struct, frozen=True, gc=False):
-    """Sends the replies for one incoming call when it is called with them."""
+    """A callable that takes a reply to one incoming call, and sends it to the calling node."""
 
     link: NodeLink
     number: int
