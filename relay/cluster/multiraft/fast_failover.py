@@ -88,7 +88,10 @@ class FastFailover:
 
 
 def _awaits_votes(raft: RaftState, lost_term: int) -> bool:
-    """Return whether this node is a candidate that no voter has rejected, or has voted for another one."""
+    """Return whether this node is taking part in an election that may still succeed.
+
+    That is the case if it is a candidate and no voter has rejected it, or if it has voted for another candidate.
+    """
     if raft.role == CANDIDATE:
         return all(raft.votes.values())
     return raft.role == FOLLOWER and raft.term > lost_term and raft.vote not in (NONE, raft.id)
