@@ -37,7 +37,7 @@ class LeaseClock:
         self._term = 0  # the term in which this node leads, or 0
         self._ahead_ms = 0.0  # the group's time minus the local clock
         self._proposed: Operation | None = None
-        self._look_at: IDelayedCall | None = None
+        self._next_poll: IDelayedCall | None = None
         machine.led = self._led
 
     def stop(self) -> None:
@@ -54,16 +54,16 @@ class LeaseClock:
     def _led(self, term: int) -> None:
         """Start polling as the leader of ``term``, or stop if ``term`` is 0."""
         self._term = term
-        if self._look_at is not None:
-            self._look_at.cancel()
-            self._look_at = None
+        if self._next_poll is not None:
+            self._next_poll.cancel()
+            self._next_poll = None
         self._proposed = None
         if term:
             self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000
-            self._look_at = self._clock.callLater(LOOK_S, self._look)
+            self._next_poll = self._clock.callLater(LOOK_S, self._look)
 
     def _look(self) -> None:
-        self._look_at = self._clock.callLater(LOOK_S, self._look)
+        self._next_poll = self._clock.callLater(LOOK_S, self._look)
         if self._proposed is not None:
             return
         state = self._machine.state

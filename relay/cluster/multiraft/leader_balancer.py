@@ -24,7 +24,7 @@ TRANSFERS_MAX: Final = 16
 class LeaderBalancer:
     """Decides when this node transfers the leadership of its Raft groups, and to which node."""
 
-    __slots__ = ("_deadline", "_given", "_groups", "_host", "_replicas", "_retired", "_unwilling", "handed_over")
+    __slots__ = ("_deadline", "_failed_targets", "_given", "_groups", "_host", "_replicas", "_retired", "handed_over")
 
     def __init__(self, host: ReplicaHost, replicas: Mapping[int, Replica], groups: Mapping[int, RaftGroup]) -> None:
         self._host = host
@@ -33,7 +33,7 @@ class LeaderBalancer:
         self._retired: Callable[[], object] | None = None
         self._deadline = 0
         self._given: dict[int, int] = {}  # the target of each transfer at the last check
-        self._unwilling: set[int] = set()
+        self._failed_targets: set[int] = set()
         self.handed_over = 0
 
     def tick(self) -> None:
@@ -80,7 +80,7 @@ class LeaderBalancer:
     def _spread_some(self) -> None:
         for number, node in self._given.items():
             kept = self._replicas[number].raw.raft.lead == node
-            (self._unwilling.discard if kept else self._unwilling.add)(node)
+            (self._failed_targets.discard if kept else self._failed_targets.add)(node)
         self._given.clear()
         led: Counter[int] = Counter({self._host.node: 0})
         mine = []
@@ -98,7 +98,7 @@ class LeaderBalancer:
             raft = self._replicas[number].raw.raft
             last = raft.log.last_index
             able = [
-                (node in self._unwilling, led[node], node)
+                (node in self._failed_targets, led[node], node)
                 for node, pr in raft.peers
                 if node in raft.configuration.incoming and pr.match == last and self._host.out.linked_to(node)
                 and led[node] < share and node not in self._replicas[number].copying_to

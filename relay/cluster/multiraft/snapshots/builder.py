@@ -88,7 +88,7 @@ class ReplicaStorage:
 class SnapshotBuilder:
     """Takes the snapshots of one group. ``available`` describes the newest complete snapshot on disk."""
 
-    __slots__ = ("_filed", "_grown", "_host", "_replica", "_stores", "_taking", "available")
+    __slots__ = ("_file_machine", "_grown", "_host", "_replica", "_stores", "_taking", "available")
 
     def __init__(self, replica: Replica, host: SnapshotHost, available: Snapshot | None) -> None:
         self.available = available
@@ -96,7 +96,7 @@ class SnapshotBuilder:
         self._host = host
         self._stores = host.stores
         self._grown = 0  # log growth since the last snapshot
-        self._filed = replica.filed
+        self._file_machine = replica.filed
         # The callbacks waiting for the snapshot in progress, or None if there is none.
         self._taking: list[Done] | None = None
 
@@ -135,7 +135,7 @@ class SnapshotBuilder:
         of the file, and the member would immediately need another copy.
         """
         self._grown += self._host.options.snapshot_log_bytes
-        if self._filed is None or self._grown >= self.interval_bytes():
+        if self._file_machine is None or self._grown >= self.interval_bytes():
             self.take()
 
     def interval_bytes(self) -> int:
@@ -143,7 +143,9 @@ class SnapshotBuilder:
 
         For other groups, return 0.
         """
-        return 0 if self._filed is None else self._filed.size_bytes // (1 if self._is_needed() else LOG_SHARE)
+        if self._file_machine is None:
+            return 0
+        return self._file_machine.size_bytes // (1 if self._is_needed() else LOG_SHARE)
 
     def _is_needed(self) -> bool:
         """Return whether a connected member lacks entries that the next snapshot would discard."""
@@ -166,7 +168,7 @@ class SnapshotBuilder:
             return
         replica.applier.bytes_since = self._grown = 0
         term, state = raft.log.term(index), raft.configuration.conf_state()
-        filed = self._filed
+        filed = self._file_machine
         if filed is None:
             self._create(index, term, state)
             return
