@@ -1,15 +1,18 @@
 """Listeners and transports: the Twisted protocols and factories that connect sockets to the core.
 
+A listener is one configured address on which a node accepts clients. The core (``relay.core``) manages the clients'
+sessions and routes their messages. A connection reaches it through these layers:
+
     listener ─▶ (PROXY header, TLS, secure channel) ─▶ detection ─┬─▶ stream ────▶ the core
                                                                   ├─▶ websocket ─▶ the core
                                                                   └─▶ http ──────▶ the site
 
 Modules:
     listener, listener_context, systemd: A listener's service, its shared state, and socket activation.
-    proxy_protocol, tls, tls_sni, secure: Optional layers below the application protocol.
+    proxy_protocol, tls, tls_sni, secure: Optional layers between the socket and the client's protocol.
     detection, sniff, rejection: Protocol detection from the first bytes, and replies to rejected clients.
-    stream, mqtt_stream, websocket, http, grpc, grpc_disabled, tunnel: The protocols over streams.
-    peer, send_buffer, dialect_output: A connection as the core sees it, and its output.
+    stream, mqtt_stream, websocket, http, grpc, grpc_disabled, tunnel: Protocols that run over a byte stream.
+    peer, send_buffer, dialect_output: The object through which the core writes to a connection.
     datagram: The sockets, timers and base classes for transports over UDP.
     udp, kcp, quic, stun, cable_udp: The transports over UDP.
 """

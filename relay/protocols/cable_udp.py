@@ -1,7 +1,8 @@
-"""Cable over UDP, with one packet per datagram and no acknowledgements or retransmission.
+"""Serves the Cable messaging protocol over UDP, with one packet per datagram.
 
-A CONNECT packet creates a connection for its source address, which is then served like a stream. Clients are identified
-by address, because anyone could forge the ID in a packet. The protocol has no way to validate that address.
+Nothing is acknowledged or retransmitted. A CONNECT packet creates a connection for its source address, and that
+connection is then served like a TCP connection. Clients are identified by their address, because anyone could forge the
+client ID in a packet. Cable has no way to verify that the source address is genuine.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from relay.protocols.datagram.sockets import Address, Batch, DatagramSocket, add
 from relay.protocols.detection import ProtocolDetectorFactory
 
 DATAGRAM_BYTES_MAX: Final = 1024
-"""The size of the read buffer in Cable's client, which disconnects after a larger packet."""
+"""The size of the read buffer in Cable's client. The client disconnects if it receives a larger packet."""
 
 
 class PacketTransport:
@@ -37,7 +38,7 @@ class PacketTransport:
         self._unsent = b""
 
     def write(self, data: bytes) -> None:
-        """Send each packet that ``data`` completes as a datagram, dropping any that is too large."""
+        """Append ``data`` to the output, and send each complete packet as a datagram. Oversized packets are dropped."""
         data, at, whole = self._unsent + data, 0, []
         while at < len(data) and 0 < (size := packets.size_of(data, at)) <= len(data) - at:
             if size <= DATAGRAM_BYTES_MAX:
@@ -105,7 +106,7 @@ class CablePort(DatagramPort):
         self._socket.send(datagrams, place)
 
     def forget(self, place: Address) -> None:
-        """Remove a closed connection, and close a stopping port after its last one."""
+        """Remove a closed connection. If the port is stopping and this was its last connection, close the socket."""
         del self._clients[place]
         if self.closing and not self._clients:
             self._close()
@@ -130,7 +131,10 @@ class CablePort(DatagramPort):
 
 @implementer(IStreamServerEndpoint)
 class CableEndpoint:
-    """A server endpoint that starts a ``CablePort``. ``given`` is an already bound socket to use."""
+    """A server endpoint that starts a ``CablePort``.
+
+    If ``given`` is a bound socket, the port uses it instead of binding a new one.
+    """
 
     def __init__(self, reactor: Any, address: str, reuse_port: bool, given: Any = None) -> None:
         self._reactor = reactor

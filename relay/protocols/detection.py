@@ -1,7 +1,8 @@
 """Admits new connections and detects their protocol from the first bytes.
 
-``ProtocolDetectorFactory`` is the factory of a listener's port. It enforces admission control, the accept rate and the
-connection limits, and builds each connection's first protocol. ``relay.protocols.listener_context`` shows the sequence.
+``ProtocolDetectorFactory`` is the factory of a listener's port. It checks whether the client's address may connect, and
+enforces the limits on the number and rate of connections. It then builds the first of several protocol objects that
+serve the connection in turn. ``relay.protocols.listener_context`` has a diagram of these steps.
 """
 
 from __future__ import annotations
@@ -35,38 +36,45 @@ log = Logger(namespace="relay.protocols.greeting")
 FULL: Final = "the node has reached its connection limit (limits.connections_max)"
 CROWDED: Final = "this address has reached its connection limit (limits.connections_per_address_max)"
 EXPLAINED: Final = (FULL, CROWDED)
-"""The rejections that are explained to the client. For all others, closing at once is cheapest."""
+"""The rejection messages that are sent to the client.
+
+After any other kind of rejection, the connection is closed at once, because that is cheapest.
+"""
 REFUSED: Final = {
     kinds.UNAUTHORIZED: "this address may not connect (allow and deny of the listener)",
     kinds.LIMIT: "the node or this address has reached its connection limit (limits.connections_max, "
     "limits.connections_per_address_max)",
 }
-"""The message for each result of admission control."""
+"""Maps each reason for which admission control can reject a connection to a message."""
 
 
 @implementer(IHandshakeListener)
 class ProtocolDetector(SetupProtocol):
-    """Detects a connection's protocol and hands the connection over. With TLS, it runs again on the plaintext."""
+    """Detects the protocol that a client speaks, and hands the connection to the handler for that protocol.
+
+    On a TLS connection, a second detector then examines the decrypted data.
+    """
 
     __slots__ = ()
 
     def connectionMade(self) -> None:
         """Hand the connection to its protocol immediately if no detection is needed.
 
-        Detection is skipped on a listener that has only one protocol, if that protocol's clients may connect without
-        sending anything. With TLS, the handover waits for ``handshakeCompleted``.
+        The clients of some protocols connect without sending anything, so there are no bytes to examine. Detection is
+        skipped if such a protocol is the listener's only one. With TLS, ``handshakeCompleted`` hands the connection
+        over instead.
         """
         super().connectionMade()
         if self.arrival.listener_context.quiet and not self.arrival.secure:
             self.dataReceived(b"")
 
     def handshakeCompleted(self) -> None:
-        """Hand the connection over after the TLS handshake, under the same condition as ``connectionMade``."""
+        """Hand the connection to its protocol after the TLS handshake, if the listener needs no detection."""
         if self.arrival.listener_context.quiet:
             self.dataReceived(b"")
 
     def step(self) -> None:
-        """Hand over as soon as the protocol is known."""
+        """Hand the connection over as soon as enough bytes have arrived to identify its protocol."""
         arrival = self.arrival
         secure = arrival.secure
         found = sniff.sniff(self.data, arrival.listener_context.sniffed(secure))
@@ -117,8 +125,8 @@ class ProtocolDetector(SetupProtocol):
     def _unknown(self, data: bytes) -> None:
         """Handle first bytes that match none of the listener's protocols.
 
-        gRPC and HTTP clients are sent an explanation before the connection is closed. A person who is typing text is
-        sent a help line and may try once more.
+        gRPC and HTTP clients are sent an explanation before the connection is closed. If the bytes look like text typed
+        by a person, for example in telnet, a line of help is sent and the person may try once more.
         """
         if data.startswith(GRPC_FIRST):
             pass_on(self.transport, GrpcDisabledProtocol(self.arrival), data)
@@ -175,7 +183,7 @@ class ProtocolDetectorFactory:
         self._pace: TokenBucket | None = None
 
     def repace(self) -> None:
-        """Apply the configured accept rate, allowing a burst of one second's worth."""
+        """Apply the configured limit on new connections per second. A full second's allowance may be used at once."""
         rate = self.listener_context.limits.accepts_per_s_max / self.listener_context.sharers
         self._pace = TokenBucket(rate, rate, self.listener_context.clock.seconds())
 
@@ -189,7 +197,7 @@ class ProtocolDetectorFactory:
     def refusal(self, host: str) -> tuple[int, str] | None:
         """Return the close reason and message if ``host`` may not connect, or None if it may.
 
-        An attempt that is within the connection limits is charged against the accept rate.
+        An attempt counts towards ``limits.accepts_per_s_max`` only if it is within the limits on open connections.
         """
         listener_context = self.listener_context
         limits = listener_context.limits

@@ -1,4 +1,7 @@
-"""Writes the output of protocol adapters (dialects) to their connection's outbox.
+"""Writes the output of a protocol adapter to its connection's outbox.
+
+A protocol adapter, also called a dialect, translates between relay's messages and a third-party protocol such as MQTT.
+The outbox is the connection's queue of outgoing frames.
 
 These classes implement ``relay.dialects.base.DialectOutput``:
 
@@ -28,11 +31,11 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.protocols.lines")
 
 COPIED_BYTES_MAX: Final = 4096
-"""Bodies up to this size are joined to their header, which is cheaper than a second frame in the outbox."""
+"""A body up to this size is concatenated with its header, which is cheaper than queueing the two separately."""
 
 
 class StreamOutput:
-    """Writes a dialect's bytes to a stream without additional framing."""
+    """Writes a protocol adapter's bytes to a stream without additional framing. ``machine`` is the adapter."""
 
     __slots__ = ("_asked", "_paced", "_ready", "_straight", "address", "gate", "machine", "outbox", "session", "told")
 
@@ -42,15 +45,20 @@ class StreamOutput:
         self.outbox = outbox
         self._straight = outbox.straight
         self.gate: WriteBarrier | None = None
-        """Delays output that the client must not receive until a write to the store has completed."""
+        """The write barrier, if any. It holds back output until a pending write to the store has completed."""
         self.session: Session | None = None
         """The connection's session, if it is persistent."""
         self.told: Callable[[], object] | None = None
-        """Called when the dialect's state changes, if there is no persistent session."""
+        """A callback for changes in the adapter's session state. It is used only if the session is not persistent."""
         self.address = ""
         self._asked: Deferred[Any] | None = None
         self._paced = 0
-        """``AHEAD`` while the dialect handles a paced message. Whatever it writes meanwhile is paced too."""
+        """The ``AHEAD`` flag of the message that the adapter is currently sending, or 0.
+
+        The flag is added to every frame that the adapter writes for that message.
+
+        It marks output whose sender limits its own rate, and which is therefore exempt from the slow-consumer limit.
+        """
 
     def ask(self, question: Any) -> Deferred[Any]:
         """Send an authentication challenge, and return a Deferred that fires with the client's response."""
@@ -67,7 +75,7 @@ class StreamOutput:
         return True
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        """Implement ``IPeer.send`` by encoding ``shared`` for this client and writing it."""
+        """Encode the message in ``shared`` for this client and write it. This implements ``IPeer.send``."""
         # Fast path: many clients receive the same encoded event. The nested lookup halves the cost of a delivery.
         frame = shared.frames.get(self._ready.get(shared.name))  # type: ignore[arg-type]  # None is never a key
         if frame is not None:
@@ -94,7 +102,7 @@ class StreamOutput:
         self._paced = 0
 
     def gone(self) -> None:
-        """Release the transport after it has been lost, and notify the dialect."""
+        """Release the transport after it has been lost, and notify the protocol adapter."""
         self._straight = None
         self.machine.closed()
         # A traceback ties the dialect and the rejected input into a reference cycle, and the collector runs rarely.
@@ -107,7 +115,7 @@ class StreamOutput:
         return frame
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
-        """Write a frame that consists of a header and a body, unless the write barrier delays it."""
+        """Write a frame that consists of a header and a body. The write barrier (``gate``) may delay it."""
         flags |= self._paced
         if self.gate is not None and self.gate.holds(head, body, key, flags):
             return
@@ -123,7 +131,7 @@ class StreamOutput:
             outbox.send(body, None, CONTROL | AHEAD)  # the transport had room, so the client is not slow yet
 
     def changed(self) -> None:
-        """Report a change in the dialect's session state, so that it can be stored."""
+        """Report a change in the protocol adapter's session state, so that it can be stored."""
         if self.session is not None and self.session.stored is not None:
             self.session.stored.changed()
         elif self.told is not None:
@@ -137,17 +145,17 @@ class StreamOutput:
         self.outbox.overflow()
 
     def disconnect(self, reason: int, text: str) -> None:
-        """Close the connection in the next reactor iteration. The first reason given is the one that is reported."""
+        """Close the connection in the next reactor iteration. If this is called twice, the first reason is reported."""
         self.machine.pending_close = self.machine.pending_close or (reason, text)
         self.outbox.overflow()
 
     def rejected(self, error: RelayError, kind: int, name: str = "") -> None:
-        """Record that the dialect rejected or dropped a message."""
+        """Record that the protocol adapter rejected or dropped a message."""
         cast("ListenerContext", self.machine.setting).rejected(error, kind, name, self.machine.identity, self.address)
 
 
 class WebSocketOutput(StreamOutput):
-    """Writes each of a dialect's frames as one WebSocket message.
+    """Writes each frame from a protocol adapter as one WebSocket message.
 
     Attributes:
         whole: Whether each frame must be written in one piece, because it is compressed afterwards.

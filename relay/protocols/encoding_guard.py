@@ -15,10 +15,10 @@ log = Logger(namespace="relay.protocols.lines")
 
 
 def contained(encode: Callable[[Message], Frame]) -> Callable[[Message], Frame]:
-    """Return an encoder that raises only ``RelayError``, which is what every delivery in the core expects.
+    """Wrap ``encode`` so that it raises only ``RelayError``, the only exception that the core handles in a delivery.
 
-    Only the ``SharedEncoding`` classes of third-party protocols are wrapped, because they convert bodies. relay's own
-    encoders copy them.
+    Only the encoders of third-party protocols (``SharedEncoding`` classes) are wrapped, because they convert the
+    message body, which can fail. relay's own encoders just copy the body, and are returned unchanged.
     """
     return _guarded(encode) if isinstance(encode, type) else encode
 

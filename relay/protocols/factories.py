@@ -1,7 +1,7 @@
 """A factory and datagram protocols that connect an application's own ports to an embedded node.
 
-Each names a listener of the node's configuration, which supplies the protocols, certificates and limits. Give that
-listener ``address: external`` if the node should not open a port for it itself.
+Each of these classes takes the name of a listener in the node's configuration. That listener supplies the protocols,
+certificates and limits. Set its ``address`` to ``external`` to keep the node from also opening a port of its own.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class StreamFactory(ServerFactory):
         _find(self._service, self._name, "stream")
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
-        """Return the protocol for a new connection, which closes it if the node does not admit it."""
+        """Return the protocol for a new connection. If the node rejects the connection, that protocol closes it."""
         listener = _current(self._service, self._name, "stream")
         protocol: IProtocol | None = None if listener is None else listener.factory.buildProtocol(addr)
         return _Rejected() if protocol is None else protocol
@@ -67,7 +67,7 @@ class _Rejected(TwistedProtocol):
 class ListenerDatagramProtocol(DatagramProtocol):
     """Serves a listener on a port of ``reactor.listenUDP``. Use the subclass for the listener's transport.
 
-    Such a port handles one datagram per system call. A port that the node opens itself handles them in batches.
+    Twisted's UDP ports handle one datagram per system call, whereas the ports that the node opens handle batches.
 
     Args:
         service: The ``relay.service.RelayService`` that the clients connect to.
@@ -100,7 +100,7 @@ class ListenerDatagramProtocol(DatagramProtocol):
             self._port.receive([(datagram, addr)])
 
     def stopProtocol(self) -> None:
-        """Stop serving. The node detects that open connections are gone when their heartbeats time out."""
+        """Stop serving. Connections that are still open are closed later, when their heartbeats time out."""
         port, self._port = self._port, None
         if port is not None:
             port.socket_lost()

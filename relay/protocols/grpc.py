@@ -3,8 +3,8 @@
     PRI * HTTP/2.0 ─▶ ``Http2Connection`` ─┬─ the Session method ─▶ ``GrpcSession``, a peer of the core
                                            └─ all other methods ──▶ ``GrpcMethods`` (``relay.admin.grpc``)
 
-Each session's stream acts as a separate transport. It counts as a connection, follows the listener's slow-consumer
-policy, and closes without affecting the other calls and sessions on the same HTTP/2 connection.
+The HTTP/2 stream of each client session acts as a separate transport. It counts as a connection, follows the listener's
+slow-consumer policy, and closes without affecting the other calls and sessions on the same HTTP/2 connection.
 """
 
 from __future__ import annotations
@@ -45,14 +45,18 @@ class GrpcMethods(Protocol):
     session: str
 
     def find(self, call: GrpcCall, operations: bool) -> Any:
-        """Return the handler for ``call``, or raise a gRPC error. ``operations`` enables the admin methods."""
+        """Return the handler for ``call``, or raise a gRPC error.
+
+        Admin methods are found only if ``operations`` is true.
+        """
 
 
 class GrpcSession(StreamProtocol):
     """A client session on a gRPC stream.
 
     Attributes:
-        token: The bearer token from the call's metadata. It is used if the hello has no credentials.
+        token: The bearer token from the call's metadata. It is used if the client's handshake message (hello) has no
+            credentials.
     """
 
     __slots__ = ("token",)
@@ -87,7 +91,8 @@ class PendingGrpcConnection(SetupProtocol):
 class GrpcServer:
     """Serves gRPC on one listener.
 
-    ``answers`` provides the method table. The table is built on first use, so the first client may have to wait.
+    ``answers`` is a function that returns a Deferred for the table of gRPC methods. The table is built on first use, so
+    the first client may have to wait.
     """
 
     def __init__(self, listener_context: ListenerContext, answers: Callable[[], Deferred[GrpcMethods]]) -> None:
@@ -114,7 +119,7 @@ class GrpcServer:
         self._answers().addCallback(ready).addErrback(failed)
 
     def stop(self) -> None:
-        """Reject new calls, and close each connection after its last call."""
+        """Reject new calls, and close each connection when its current calls have finished."""
         for connection in list(self._open):
             connection.leave()
 
@@ -174,9 +179,9 @@ class GrpcServer:
 
 
 def with_token(hello: Message, token: str) -> Message:
-    """Return ``hello`` with ``token`` added.
+    """Return the handshake message ``hello`` with ``token`` added as its credential.
 
-    A hello that already has credentials, or that cannot be parsed, is returned unchanged.
+    If the message already has credentials or cannot be parsed, it is returned unchanged.
     """
     try:
         said = msgspec.json.decode(hello.body or b"{}", type=dict[str, msgspec.Raw])

@@ -1,6 +1,7 @@
-"""Rejects gRPC clients on a port that does not serve gRPC. The error explains how to enable it.
+"""Rejects gRPC clients on a port that does not serve gRPC. The error explains how to enable gRPC.
 
-This needs no gRPC packages: the response is a single HEADERS frame (RFC 9113 section 6.2) of literal headers.
+This module needs no gRPC packages, because the response is a single HEADERS frame (RFC 9113 section 6.2) that contains
+only literal headers.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ NOT_INSTALLED: Final = ", and install relay's grpc extra on the node"
 
 PREFACE_BYTES: Final = 24
 READ_BYTES_MAX: Final = 65_536
-"""Give up if no call has started within this many bytes."""
+"""The connection is closed if the client sends this many bytes without starting a call."""
 HEADERS, SETTINGS = 1, 4
 ENDS: Final = 0x5
 """The flags END_STREAM and END_HEADERS."""

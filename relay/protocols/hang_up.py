@@ -1,4 +1,4 @@
-"""Detects that a client has closed its connection, without reading the data that it sent before."""
+"""Detects that a client has closed its connection, even if some of the data that it sent has not been read yet."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final
 from twisted.protocols.policies import ProtocolWrapper
 
 _CLOSED: Final = getattr(select, "POLLRDHUP", 0)
-"""The poll event for a received FIN. Only Linux has it, and other systems report only a reset."""
+"""The poll event that reports a TCP FIN from the peer. It exists only on Linux; other systems report only resets."""
 
 
 def has_hung_up(io: Any) -> bool:

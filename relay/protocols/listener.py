@@ -1,12 +1,12 @@
 """The service for one listener: it opens the socket, accepts connections and applies configuration changes.
 
 The address is a Twisted endpoint string (``tcp:``, ``tcp6:``, ``unix:`` or ``systemd:``), ``unixpacket:PATH``, or
-``udp:HOST:PORT`` for datagram transports. A ``backlog``, and ``mode=660`` for Unix sockets, are added unless they are
-given. With ``reuse_port``, the socket is created here and adopted by the reactor, because SO_REUSEPORT must be set
-before binding.
+``udp:HOST:PORT`` for datagram transports. If the string has no ``backlog``, a default is added. The ``mode`` of a Unix
+socket defaults to 660. With ``reuse_port``, the socket is created here and adopted by the reactor, because SO_REUSEPORT
+must be set before binding.
 
-A stale Unix socket file from a killed node is removed. If another process is still listening on the file, the address
-is reported as in use.
+A Unix socket file that a killed node left behind is removed. If another process is still listening on the file, the
+address is reported as in use.
 """
 
 from __future__ import annotations
@@ -164,8 +164,9 @@ class ListenerService(Service):
     Args:
         site: Routes HTTP requests. It is required if the listener enables ``http``.
         addresses: The node's connection counts, which all listeners share.
-        given: Returns an existing listening socket to use, if any. The service does not close it.
-        answers: Provides the gRPC method table.
+        given: A function that returns an existing listening socket for the listener, or None to open a new one. The
+            service does not close an existing socket.
+        answers: A function that returns a Deferred for the table of gRPC methods.
     """
 
     def __init__(
@@ -263,7 +264,8 @@ class ListenerService(Service):
         """Apply new settings to future connections.
 
         Returns:
-            False, with nothing changed, if the settings require a new socket.
+            True on success. False if the listener must be reopened to apply the settings; in that case nothing is
+            changed.
 
         Raises:
             ConfigError: If the new certificates are unusable. Nothing is changed.

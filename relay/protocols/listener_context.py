@@ -1,13 +1,15 @@
 """The state that a listener's connections share, and the handover of a connection from one protocol to the next.
 
-A connection is served by one small protocol object at a time. Each replaces itself once it knows what comes next::
+A connection is served by one small protocol object at a time. Each object hands the connection to the next as soon as
+it has read enough to choose its successor::
 
     ProxyHeader ─▶ ProtocolDetector ─▶ (TLS or secure channel ─┬─▶ StreamProtocol
     (optional)                          ─▶ ProtocolDetector)   ├─▶ gRPC
                                                                └─▶ RequestHead ─▶ HTTP or WebSocket
 
 An idle connection therefore uses no memory for the steps that it has finished. One handshake timeout
-(``PendingConnection.expect``) covers all steps until a peer exists, and the core monitors the peer from then on.
+(``PendingConnection.expect``) covers all these set-up steps. The last step creates a ``Peer``, the object that
+represents the connection in the core. From then on, the core enforces its own timeouts.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ class StreamTransport(Protocol):
 
 
 class HttpAcceptor(Protocol):
-    """Accepts HTTP connections, either to serve them (``relay.protocols.http.server``) or to forward them."""
+    """Accepts HTTP connections, and serves them (``relay.protocols.http.server``) or forwards them to a worker."""
 
     def configure(self) -> None:
         """Apply the listener's current configuration."""
@@ -88,10 +90,10 @@ class HttpAcceptor(Protocol):
 
 
 class GrpcAcceptor(Protocol):
-    """Accepts gRPC connections, either to serve them (``relay.protocols.grpc``) or to forward them."""
+    """Accepts gRPC connections, and serves them (``relay.protocols.grpc``) or forwards them to a worker."""
 
     def stop(self) -> None:
-        """Reject new calls, and close each connection after its last call."""
+        """Reject new calls, and close each connection when its current calls have finished."""
 
     def take(
         self, arrival: PendingConnection, transport: Any, data: bytes
@@ -100,7 +102,7 @@ class GrpcAcceptor(Protocol):
 
 
 class ConnectionHandoff(Protocol):
-    """Hands connections to another worker process that must serve them."""
+    """Hands a connection to another worker process, if only that worker can serve it."""
 
     def wants(self, protocol: str, data: bytes) -> bool | None:
         """Return whether to hand off a connection, given its ``protocol`` and its first bytes, ``data``.
@@ -123,16 +125,18 @@ class HttpLocation:
 
 @attrs.define(eq=False)
 class ListenerContext:
-    """One listener's configuration, its counters and the node's objects that its connections need.
+    """Holds what all connections of one listener share: its configuration, its counters and some node-wide objects.
 
     Call ``use`` to replace the listener's configuration. The configuration, ``limits``, ``timing`` and ``slow`` may
-    change at any time. Such changes affect future connections.
+    change at any time. A change affects only connections that are opened afterwards.
 
     Attributes:
         addresses: The connection counts of the whole node, by address.
-        tls, pages, websockets, calls: The handlers for TLS, HTTP, WebSocket and gRPC, each None if not enabled.
+        tls, pages, websockets, calls: The handlers for TLS, HTTP, WebSocket and gRPC. Each is None if that protocol is
+            disabled.
         plain: Whether an encrypted listener also accepts unencrypted connections.
-        identity: The node's private key if the listener has the secure channel, and otherwise empty.
+        identity: The node's private key if the listener uses relay's secure channel (an alternative to TLS). Otherwise
+            it is empty.
         carriers: Creates the handshake protocol for a tunnel client's connection.
         common: State shared by the connections of each protocol. See ``ListenerSettings``.
         web: Where to redirect HTTP clients that this listener cannot serve.
@@ -146,7 +150,7 @@ class ListenerContext:
         unknown: The number of connections closed because their protocol was not recognized.
         on_refused: Called with the client's address, the origin and the reason when an origin is rejected.
         on_dropped: Records a message that a protocol adapter rejected or dropped. See ``RejectionLog.message``.
-        locality: Resolves the addresses of HTTP clients.
+        locality: Determines the real address of an HTTP client, which may be behind a proxy.
     """
 
     listener: Listener
@@ -185,7 +189,11 @@ class ListenerContext:
     _warned: LogThrottle = attrs.field(init=False)
     spoken: tuple[str, ...] = attrs.field(init=False)
     quiet: bool = attrs.field(init=False)
-    """Whether the listener has a single protocol, whose clients may connect without sending anything."""
+    """Whether protocol detection is skipped.
+
+    This is true if the listener has a single protocol and the clients of that protocol may connect without sending
+    anything.
+    """
 
     def __attrs_post_init__(self) -> None:
         self._log_throttle = LogThrottle(self.clock)
@@ -225,7 +233,7 @@ class ListenerContext:
         return self.addresses.of(host) >= self.limits.connections_per_address_max
 
     def random_bytes(self, size: int) -> bytes:
-        """Return cryptographically random bytes for dialects to use."""
+        """Return cryptographically random bytes for protocol adapters to use."""
         return os.urandom(size)
 
     def report(self, cause: str, host: str, sentence: str) -> None:
@@ -256,7 +264,10 @@ class ListenerContext:
         return self.listener.label
 
     def sniffed(self, secure: bool) -> tuple[str, ...]:
-        """Return the protocols to detect. ``secure`` selects those inside TLS or the secure channel."""
+        """Return the protocols that a client may start with.
+
+        ``secure`` is true if the connection is already encrypted.
+        """
         outer = sniff.TLS if self.tls is not None else sniff.RELAY_SECURE if self.identity else ""
         inner = self.spoken if self.carriers is None else (*self.spoken, sniff.RELAY_TUNNEL)
         if not outer or secure:
@@ -266,14 +277,14 @@ class ListenerContext:
 
 @attrs.define(eq=False)
 class PendingConnection:
-    """The state of a connection that has no peer yet. It is passed from one set-up step to the next.
+    """The state of a connection that is still being set up. Each set-up step passes it to the next as ``arrival``.
 
     Attributes:
         host, remote: The client's address, as reported by the proxy if there is one.
         channel: Whether the connection uses the secure channel.
         key: The public key with which the client authenticated on that channel.
-        helped: Whether the client has been sent the help line.
-        deadline: The handshake timeout.
+        helped: Whether the client has been sent the line of help for people who type into the connection.
+        deadline: The timer for the handshake timeout.
         local: Whether the client is on this host.
     """
 
@@ -386,7 +397,7 @@ class SetupProtocol:
                 transport.setTcpNoDelay(wanted)
 
     def dataReceived(self, data: bytes) -> None:
-        """Buffer the data and run ``step``. Ignore data that TLS delivers after ``loseConnection``."""
+        """Buffer the data and call ``step``. TLS can deliver data after ``loseConnection``; such data is ignored."""
         if self.closing:
             return
         self.data += data
@@ -399,7 +410,7 @@ class SetupProtocol:
             self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure) -> None:
-        """Release a connection that closed during set-up."""
+        """Stop counting a connection that closed during set-up, and cancel its handshake timeout."""
         self.arrival.listener_context.leave(self.arrival.host)
         self.arrival.arrived()
         self.transport = None

@@ -1,6 +1,7 @@
 """Passes the input of MQTT connections over TCP, TLS and Unix sockets to the C fast path.
 
-The module is imported for the first such connection, so that other nodes do not load the MQTT adapter.
+This module is not imported until the first MQTT client connects, so that nodes without MQTT clients do not load the
+MQTT adapter.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ if TYPE_CHECKING:
 
 
 class MqttStreamProtocol(DialectStreamProtocol):
-    """Lets the fast path handle the packets at the start of each read. ``MqttProtocol`` gets the rest."""
+    """Offers the data of each read to the C fast path, and passes whatever that leaves unhandled to ``MqttProtocol``.
+    """
 
     __slots__ = ("_fast_path", "_framer", "_missing", "_size_max")
 
@@ -37,7 +39,7 @@ class MqttStreamProtocol(DialectStreamProtocol):
         # These copy the adapter's state. Reading it from there would cause several cache misses for each packet.
         self._missing = 0
         self._size_max = 0
-        """The packet size limit, or 0 if the next byte cannot be passed to the fast path."""
+        """The largest packet that the fast path may handle, or 0 if the fast path cannot be used for the next read."""
 
     def dataReceived(self, data: bytes) -> None:
         # The fast path starts at a packet boundary, so first complete the packet that the last read ended in.

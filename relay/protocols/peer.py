@@ -1,11 +1,14 @@
-"""The core's view of a stream connection: output through an outbox, pausing and an orderly close.
+"""Defines ``Peer``, the object through which the core writes to a stream connection, pauses it and closes it.
 
-Reading can be paused for several reasons at once, and resumes when all of them are cleared.
+Output goes through an outbox, which is the connection's queue of outgoing frames. Reading can be paused for several
+reasons at once, and resumes when all of them are cleared.
 
-Closing flushes the outbox, half-closes the socket (or sends TLS close_notify), and waits for the client to close, with
-a timeout. Meanwhile up to ``LINGER_BYTES_MAX`` of input is read and discarded. Closing a socket with unread input would
-send a TCP reset, which destroys a goodbye frame that the client has not read. A plain ``loseConnection`` would
-therefore lose the goodbye for every client that is disconnected while sending.
+Closing needs care. If a socket is closed while it has unread input, the kernel sends a TCP reset, and the client loses
+any data that it has not read yet. That data includes the goodbye frame, which tells the client why it was disconnected.
+With a plain ``loseConnection``, a client that is disconnected while it is sending would never learn the reason.
+
+``Peer`` therefore flushes the outbox, half-closes the socket (or sends TLS close_notify), and waits a limited time for
+the client to close. Meanwhile, it reads and discards up to ``LINGER_BYTES_MAX`` of input.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 LINGER_BYTES_MAX: Final = 1_048_576
-"""The most input to discard after closing. A client that sends more is aborted."""
+"""How many bytes of input are discarded while closing. If the client sends more, the connection is aborted."""
 
 SECURE: Final = frozenset(("tls", "wss", "https"))
 """The labels of TLS transports, which have their own close handshake and no half-close."""
@@ -47,7 +50,7 @@ class Peer(BufferedPeer):
     """Implements ``IPeer`` for a stream transport.
 
     Args:
-        write: The function that the outbox writes to, if it is not ``io.write``.
+        write: The function that sends the outbox's data. The default is ``io.write``.
 
     Attributes:
         transport, dialect: Labels for the transport and the client protocol.
@@ -60,7 +63,11 @@ class Peer(BufferedPeer):
     )  # fmt: skip
 
     carrier = 0
-    """An offset added to a dialect's encoding number to distinguish the transport's framing."""
+    """A number that is added to a protocol adapter's encoding ID. It differs for each kind of transport.
+
+    Encoded frames are cached by encoding ID and include the transport's framing, so a WebSocket connection must not use
+    the frames that were cached for a TCP connection.
+    """
 
     def __init__(
         self,
@@ -114,11 +121,15 @@ class Peer(BufferedPeer):
             self.freshen()
 
     def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
-        """Create the output that a dialect writes to."""
+        """Create the output object that the protocol adapter ``machine`` writes to."""
         return StreamOutput(machine, self.outbox)
 
     def queued_bytes(self) -> int:
-        """Return the number of bytes waiting in the outbox, in the dialect's own queue, or for a write to the store."""
+        """Return the number of output bytes that are waiting to be sent.
+
+        This counts the outbox, the protocol adapter's own queue, and output that is held back until a write to the
+        store completes.
+        """
         line = self._line
         if line is None:
             return self.outbox.queued_bytes
@@ -127,13 +138,14 @@ class Peer(BufferedPeer):
     def unsent(self) -> int:
         """Return how many of the session's frames are known never to have reached the transport.
 
-        The result is 0 while the transport is open, because the frames may still be written. It is also 0 for protocol
-        adapters (dialects), which may write any number of frames for one session frame.
+        The result is 0 while the transport is open, because the frames may still be written. It is also 0 for
+        third-party protocols, because their adapters may turn one of the session's frames into any number of frames.
         """
         return self.outbox.unsent() if self.machine is None else 0
 
     def hung_up(self) -> bool:
-        """Return whether the client is known to have closed the connection, even if unread data precedes the close."""
+        """Return whether the client is known to have closed the connection, even if some of its data is still unread.
+        """
         return has_hung_up(self._io)
 
     def watch(self, overflowed: Callable[[], None], skip_frame: Callable[[int], Frame]) -> None:
@@ -193,7 +205,7 @@ class Peer(BufferedPeer):
         return b""
 
     def end(self, why: str, last: bytes, orderly: bool = False) -> None:
-        """Send ``last`` and start closing.
+        """Send the final bytes ``last`` and start closing.
 
         ``why`` is the reason to log. ``orderly`` is true if the client asked to close.
         """
@@ -219,7 +231,7 @@ class Peer(BufferedPeer):
             io.loseConnection()
 
     def forget(self, data: bytes) -> None:
-        """Discard data received after ``close``, aborting if there is too much."""
+        """Discard data received after ``close``. Abort the connection if the total exceeds ``LINGER_BYTES_MAX``."""
         self._forgotten_bytes += len(data)
         if self._forgotten_bytes > LINGER_BYTES_MAX and self._io is not None:
             self._io.abortConnection()

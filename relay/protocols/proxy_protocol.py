@@ -1,4 +1,4 @@
-"""The PROXY protocol, versions 1 and 2, with which a proxy reports the client's address at the start of a connection.
+"""Parses PROXY protocol headers (versions 1 and 2), in which a proxy reports the real client's address.
 
 See sections 2.1 and 2.2 of HAProxy's doc/proxy-protocol.txt. Version 1 is a line of at most 107 bytes::
 
@@ -12,8 +12,8 @@ Version 2 is binary::
     u8 family and transport (11 TCP4, 21 TCP6; 31 Unix stream and all others give no address)
     u16 length, then the addresses, then further fields, which are skipped
 
-``twisted.protocols.haproxy`` is not used because it keeps two objects with dictionaries for the life of each
-connection, and reports the address only after the protocol has been built and admitted.
+``twisted.protocols.haproxy`` is not used, for two reasons. It keeps two extra objects in memory for as long as each
+connection is open. It also reports the client's address only after the connection has been admitted.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ V1_BYTES_MAX: Final = 107
 V2_SIGNATURE: Final = b"\r\n\r\n\x00\r\nQUIT\n"
 V2_HEAD_BYTES: Final = 16
 V2_BYTES_MAX: Final = 4096
-"""The largest header accepted. The format allows 64 KiB of further fields, but proxies send a few hundred bytes."""
+"""The maximum size of a version 2 header. The format allows 64 KiB, but proxies send only a few hundred bytes."""
 
 LOCAL: Final = 0x20
 PROXY: Final = 0x21
@@ -121,7 +121,7 @@ def _version_2(data: bytes) -> ProxyInfo | None:
 
 
 class ProxyHeader(SetupProtocol):
-    """Consumes the PROXY header and repeats admission control with the real client's address."""
+    """Reads the PROXY header, and then checks whether the client that it names may connect."""
 
     __slots__ = ("_following",)
 
@@ -130,7 +130,7 @@ class ProxyHeader(SetupProtocol):
         self._following = following
 
     def step(self) -> None:
-        """Hand over once the header is complete, or close the connection if it is invalid."""
+        """Hand the connection over once the header is complete. Close the connection if the header is invalid."""
         try:
             info = parse(self.data)
         except RemoteProtocolError:

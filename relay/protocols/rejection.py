@@ -1,7 +1,7 @@
 """Explains to a rejected client what went wrong, in relay's own protocol or as an HTTP response.
 
 ``RejectionProtocol`` reports an exceeded connection limit, ``directions`` redirects HTTP requests that reached the
-wrong port, and ``help_for`` answers text typed by hand.
+wrong port, and ``help_for`` responds to a person who types plain text, for example in telnet.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from relay.wire import kinds
 from relay.wire.handshake import Goodbye, write
 
 REJECTIONS_MAX: Final = 64
-"""The most over-limit connections that a listener keeps open to explain the rejection. Others are closed at once."""
+"""How many rejected connections a listener keeps open at a time in order to send them an explanation.
+
+Further rejected connections are closed at once.
+"""
 REJECTION_TIMEOUT_S: Final = 2.0
 """How long to wait for a rejected connection's first bytes."""
 
@@ -53,7 +56,7 @@ class RejectionProtocol(SetupProtocol):
         self.arrival.deadline = listener_context.wheel.after(REJECTION_TIMEOUT_S, self.transport.abortConnection)
 
     def step(self) -> None:
-        """Answer as soon as the protocol is known."""
+        """Send the rejection as soon as the client's protocol is known."""
         listener_context = self.arrival.listener_context
         found = sniff.sniff(self.data, listener_context.sniffed(False))
         if found is None:
@@ -103,5 +106,5 @@ def help_for(arrival: PendingConnection, data: bytes) -> bytes:
 
 
 def is_typed(data: bytes) -> bool:
-    """Return whether ``data`` looks like a line typed by a person: plain words or nothing."""
+    """Return whether ``data`` looks like a line typed by a person, which means plain words or an empty line."""
     return _TYPED.fullmatch(data) is not None

@@ -1,9 +1,10 @@
-"""The secure channel over a stream: the handshake, and the encrypting transport that follows it.
+"""Runs relay's secure channel, an alternative to TLS, over a stream: first the handshake, then encryption.
 
     TCP ─▶ SecureHandshakeProtocol ─▶ SecureTransport ─▶ protocol detection, as on any other transport
 
-``docs/integrations/secure-channel.md`` specifies the channel, and ``relay.wire.secure`` implements it. Late, reordered
-or modified data closes the connection without a reason, because there is no authenticated peer to send one to.
+``docs/integrations/secure-channel.md`` specifies the channel, and ``relay.wire.secure`` implements it. If data arrives
+late, out of order or modified, the connection is closed. No close reason is sent, because the sender is not
+authenticated.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class SecureHandshakeProtocol(SetupProtocol):
         self._answered = False
 
     def step(self) -> None:
-        """Process the hello and finish messages, then switch to encrypted records."""
+        """Process the client's two handshake messages (hello and finish), then switch to encrypted records."""
         try:
             while not self.closing and (message := self._message()) is not None:
                 assert self._handshake is not None
@@ -83,7 +84,11 @@ class SecureHandshakeProtocol(SetupProtocol):
 
 @implementer(IProtocol)
 class SecureTransport:
-    """Encrypts a connection. It is the transport of ``protocol``, which ``pass_on`` may replace."""
+    """A transport that encrypts a connection for the inner protocol ``protocol``.
+
+    ``pass_on`` may replace the inner protocol. The last record of a connection is an end record, which lets the peer
+    distinguish a clean close from a truncated stream.
+    """
 
     __slots__ = ("_below", "_opener", "_rekeying", "_sealer", "_wheel", "protocol")
 

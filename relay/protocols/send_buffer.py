@@ -1,12 +1,13 @@
 """Shrinks a connection's transport and kernel send buffers.
 
-Outgoing messages first wait in the connection's outbox, where they can still be replaced or dropped. That is no longer
-possible in the transport and the kernel, which by default can buffer several megabytes.
+Outgoing messages first wait in the connection's outbox, a queue in which they can still be replaced or dropped. They
+then move to the buffers of the transport and the kernel, where they can no longer be changed. By default, those buffers
+hold several megabytes.
 
 If a connection's messages are replaceable or expire quickly, they should stay in the outbox while the network is
 congested. For such a connection, TCP_NOTSENT_LOWAT limits the kernel to ``limits.unsent_bytes_max`` of unsent data, and
-the transport pauses the outbox as soon as the kernel is full. Other connections keep the default buffers, which absorb
-bursts at no cost.
+the transport pauses the outbox as soon as the kernel's buffer is full. Other connections keep the default buffers,
+which absorb bursts at no cost.
 """
 
 from __future__ import annotations

@@ -13,8 +13,8 @@
     grpc           PRI * HTTP/2.0              RFC 9113 section 3.4
 
 The prefixes of client protocols are defined in ``relay.dialects.registry``. This module defines those of lower layers,
-such as TLS. On one listener, no prefix starts with another, so the first match is the only one. A protocol that accepts
-any bytes is tried last.
+such as TLS. Among the protocols of one listener, no prefix is the start of another prefix, so at most one can match. A
+protocol that accepts any bytes is tried last.
 """
 
 from __future__ import annotations
@@ -44,7 +44,11 @@ PREFIXES: Final[dict[str, tuple[bytes, ...]]] = {
     GRPC: (GRPC_FIRST,),
 }
 _ALL: Final = {**PREFIXES, PROXY: PROXY_FIRST, STUN: (b"\x00",)}
-"""The proxy's prefixes overlap those of HTTP and gRPC, so no listener has both. STUN never shares a listener."""
+"""The prefixes of all protocols.
+
+The prefixes of ``proxy`` overlap those of HTTP and gRPC, so a listener cannot combine it with either. STUN always has a
+listener of its own.
+"""
 
 
 def sniff(data: bytes, allowed: Collection[str]) -> str | None:

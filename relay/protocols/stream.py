@@ -1,10 +1,13 @@
-"""The protocol of an established connection: it decodes bytes with a dialect and passes the messages to the core.
+"""The Twisted protocol of an established connection, which decodes the input and passes the messages to the core.
+
+The decoding is done by a dialect, which is the codec or adapter for the protocol that the client speaks.
 
     transport ─▶ StreamProtocol ─┬─▶ dialect.receive ─▶ connection.receive, for each message
                                  └─▶ the C fast path (``relay.core.fastpath``), for complete frames of relay's protocol
 
-It implements ``IProtocol`` directly, because instances of Twisted's ``Protocol`` each have a dictionary. Any exception
-other than ``RelayError`` is a bug, which is logged and closes only this connection.
+To save memory, ``StreamProtocol`` implements ``IProtocol`` directly: a subclass of Twisted's ``Protocol`` would have a
+``__dict__`` for every connection. Any exception other than ``RelayError`` is a bug. It is logged, and only the affected
+connection is closed.
 """
 
 from __future__ import annotations
@@ -41,8 +44,8 @@ class StreamProtocol:
     """Connects a transport to the core.
 
     Attributes:
-        receive: Handles a decoded message. After the first one, this is ``IConnection.receive`` itself.
-        lane: The fast path. It is set after the first message, if the dialect supports it.
+        receive: Handles a decoded message. After the first message, this is ``IConnection.receive`` itself.
+        lane: The C fast path. It is set after the first message, if the dialect supports it.
     """
 
     __slots__ = ("connection", "dialect", "lane", "listener_context", "peer", "receive", "transport")
@@ -60,7 +63,8 @@ class StreamProtocol:
         self.lane: FastPath | None = None
 
     def fail(self, error: RelayError) -> None:
-        """Handle a protocol violation: let the core send a goodbye, then make sure that the connection closes."""
+        """Handle a protocol violation: let the core send the close reason, then make sure that the connection closes.
+        """
         if self.peer.ended:
             return
         if self.connection is not None:
@@ -77,7 +81,10 @@ class StreamProtocol:
         self.peer.close(kinds.INTERNAL)
 
     def apart(self, message: Message) -> None:
-        """Handle an out-of-band message. It is ignored until the stream's first message has arrived."""
+        """Handle a message that arrived outside the ordered stream, such as in a QUIC datagram.
+
+        It is ignored if the stream's first message has not arrived yet.
+        """
         if self.peer.ended or self.receive == self._receive_first:
             return
         try:

@@ -3,7 +3,7 @@
 Twisted's own endpoint and port are unsuitable for three reasons:
 
 - The endpoint closes the descriptor after its first use, but a reload may need it again.
-- The port makes a Unix socket's file world-writable, which only the file's owner is allowed to do.
+- The port makes a Unix socket's file world-writable, but only the file's owner may change its mode.
 - The port removes that file on closing, which would leave systemd listening on an unreachable socket.
 """
 
@@ -23,7 +23,10 @@ from zope.interface import implementer
 
 @implementer(IStreamServerEndpoint)
 class SystemdEndpoint:
-    """A reusable endpoint for an inherited socket. Only the descriptor and family of ``found`` are used."""
+    """A reusable endpoint for an inherited socket.
+
+    It takes the descriptor and address family from Twisted's endpoint ``found``.
+    """
 
     def __init__(self, reactor: Any, found: AdoptedStreamServerEndpoint) -> None:
         self._reactor = reactor

@@ -6,8 +6,8 @@ error is logged and the old context stays in use. This can happen briefly during
 replaced but the certificate has not, or the reverse.
 
 Only TLS 1.2 and 1.3 are allowed (RFC 9325), with forward secrecy and authenticated encryption, and without
-renegotiation or compression. ALPN (RFC 7301) offers ``http/1.1`` and ``relay/1``, and ``h2`` if gRPC is enabled. Idle
-connections release their record buffers (34 KB each).
+renegotiation or compression. ALPN (RFC 7301) offers ``http/1.1`` and ``relay/1``, and ``h2`` if gRPC is enabled. An
+idle connection frees its record buffers (34 KB each).
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ log = Logger()
 CIPHERS: Final = b"ECDHE+AESGCM:ECDHE+CHACHA20:!aNULL:!eNULL"
 ALPN: Final = (b"http/1.1", b"relay/1")
 HTTP2: Final = b"h2"
-"""The ALPN name of HTTP/2, which gRPC listeners choose only if nothing else matches.
+"""The ALPN name of HTTP/2. A listener with gRPC selects it only if the client offers no other supported protocol.
 
-Browsers offer it too, but their pages are served over HTTP/1.1.
+Browsers also offer HTTP/2, but they must get HTTP/1.1, because relay does not serve web pages over HTTP/2.
 """
 MQTT: Final = b"mqtt"
 SESSION_CONTEXT: Final = b"relay"
-"""OpenSSL refuses to resume a session with client certificates when this is not set."""
+"""The session ID context. OpenSSL requires one in order to resume sessions that use client certificates."""
 
 Stamp = tuple[tuple[int, int, int], ...]
 
@@ -50,7 +50,7 @@ Stamp = tuple[tuple[int, int, int], ...]
 def context_of(options: config.Tls, protocols: Collection[str] = ()) -> SSL.Context:
     """Create an OpenSSL context for new connections, or raise a ``ConfigError`` that names the faulty file.
 
-    ``protocols`` are those of the listener, which determine the ALPN names that it accepts.
+    ``protocols`` lists the listener's protocols. They determine which ALPN names the context accepts.
     """
     for path in (options.certificate, options.key, options.client_ca):
         if path:

@@ -1,13 +1,14 @@
-"""A faster record path for established TLS connections.
+"""Speeds up encryption and decryption on established TLS connections.
 
-Twisted reads and writes through pyOpenSSL until each direction raises ``WantReadError``, and pyOpenSSL allocates a
-buffer for every call. Together, that doubles the cost of a small message. ``FastTlsProtocol`` passes the records of an
+For both input and output, Twisted calls pyOpenSSL repeatedly until it raises ``WantReadError``. pyOpenSSL allocates a
+buffer for every call. This overhead doubles the cost of a small message. ``FastTlsProtocol`` passes the records of an
 established connection directly to OpenSSL, and leaves handshakes, errors and closing to Twisted.
 
-OpenSSL's two memory buffers (BIOs) grow to the largest read and write, and never shrink. They are replaced with empty
-ones after the handshake and after large messages, so that an idle connection does not keep that memory.
+OpenSSL's two memory buffers (BIOs) grow to the size of the largest read and write, and never shrink. They are replaced
+with empty ones after the handshake and after large messages, so that an idle connection does not keep that memory.
 
-It needs ``relay/wire/_tls.c`` and pyOpenSSL's private handles. Without either, listeners use ``PureTlsProtocol``.
+``FastTlsProtocol`` needs the C extension ``relay/wire/_tls.c`` and some private attributes of pyOpenSSL. If either is
+missing, listeners use ``PureTlsProtocol``.
 """
 
 from __future__ import annotations
@@ -24,9 +25,12 @@ from twisted.python.failure import Failure
 from relay.wire.speedups import decrypt, encrypt
 
 SMALL_BYTES: Final = 2048
-"""The largest read or write after which the buffers are kept."""
+"""After a read or write of more than this many bytes, OpenSSL's buffers are replaced with empty ones."""
 SHRINK_AFTER_S: Final = 10.0
-"""How long the buffers are kept after a larger one. A busy connection grows them again this often."""
+"""The delay between a large read or write and the replacement of OpenSSL's buffers.
+
+On a busy connection, the buffers are therefore replaced and regrown at most once in this period.
+"""
 
 _lib: Final[Any] = getattr(SSL, "_lib", None)
 _ffi: Final[Any] = getattr(SSL, "_ffi", None)
@@ -71,14 +75,17 @@ class FastTlsProtocol(PureTlsProtocol):
     """Twisted's TLS protocol, with a direct path to OpenSSL for application data."""
 
     _handles: bytes | None = None
-    """A ``struct handles`` of ``_tls.c``, while the direct path may be used. ``_tlsConnection`` owns its pointers."""
+    """The packed ``struct handles`` for ``_tls.c``, or None while OpenSSL must not be called directly.
+
+    The pointers in it belong to ``_tlsConnection``.
+    """
     _shrink_call: IDelayedCall | None = None
 
     def makeConnection(self, transport: ITransport) -> None:
         """Prepare for a client's handshake.
 
-        Twisted's version also declares each of the transport's interfaces separately, and tries the handshake before
-        any data has arrived. Neither has an effect on a server.
+        This skips two steps of Twisted's method that have no effect on a server: declaring each of the transport's
+        interfaces separately, and trying the handshake before any data has arrived.
         """
         self._tlsConnection = self.factory._creatorCallable(self)
         self._appSendBuffer: list[bytes] = []
@@ -164,7 +171,7 @@ class FastTlsProtocol(PureTlsProtocol):
         self._handles = struct.pack("4P", *map(_address, (_table, tls._ssl, tls._into_ssl, tls._from_ssl)))
 
     def _ended(self, plain: bytes, result: int) -> None:
-        """Deliver the last plaintext, and handle the close or error for which ``SSL_read`` returned ``result``."""
+        """Deliver the remaining plaintext, then handle the close or error. ``result`` is what ``SSL_read`` returned."""
         error = SSL.Error([("", "", "a record could not be read")])
         try:
             self._tlsConnection._raise_ssl_error(self._tlsConnection._ssl, result)

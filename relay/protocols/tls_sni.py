@@ -2,8 +2,8 @@
 
 ``tls.directory`` holds ``NAME.crt`` and ``NAME.key`` pairs, or certbot's ``NAME/fullchain.pem`` and
 ``NAME/privkey.pem``. Server names are read from the certificates themselves. If two certificates cover the same name,
-the one that expires later is used. An unusable pair is logged without affecting the others, and its last usable version
-stays active.
+the one that expires later is used. If a certificate or its key cannot be loaded, the error is logged and the previously
+loaded version stays in use. Other certificates are not affected.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LEFT_MIN: Final = 1 / 3
 
 
 class SniCertificate(NamedTuple):
-    """A loaded certificate. ``ends`` and ``due`` are the Unix times of its expiry and of its renewal."""
+    """A loaded certificate. It expires at the Unix time ``ends``, and is due for renewal at ``due``."""
 
     ends: float
     due: float
@@ -60,7 +60,10 @@ class SniCertificates:
         self._names = {name: each for each in usable for name in each.names}
 
     def find(self, name: str) -> SniCertificate | None:
-        """Return the certificate for ``name``, if any. A wildcard matches one label."""
+        """Return the certificate for ``name``, if any.
+
+        ``*.example.com`` matches ``a.example.com`` but not ``a.b.example.com``.
+        """
         name = name.lower().rstrip(".")
         return self._names.get(name) or self._names.get("*." + name.partition(".")[2])
 

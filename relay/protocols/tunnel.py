@@ -1,6 +1,7 @@
 """Accepts a tunnel client's connection on a listener and attaches it to a mux session.
 
-A mux session multiplexes the client's tunnel streams over one connection, and survives reconnects.
+A mux session multiplexes the client's tunnel streams over one connection, and survives reconnects. The client
+identifies its session by presenting a ticket in the handshake.
 """
 
 from __future__ import annotations
@@ -57,7 +58,10 @@ class MuxHandshake(SetupProtocol):
         self._find = find
 
     def step(self) -> None:
-        """Attach the connection once its hello is complete. The client must send nothing more before the reply."""
+        """Attach the connection to its session once the handshake request has arrived.
+
+        The connection is rejected if the client sends anything else before it receives the reply.
+        """
         if len(self.data) < HELLO.size:
             return
         _, ticket, received = HELLO.unpack_from(self.data)
@@ -88,7 +92,7 @@ class MuxProtocol(protocol.Protocol):
         self.transport.write(data)
 
     def cut(self, gently: bool) -> None:
-        """Close the connection. With ``gently``, flush it first, for up to the handshake timeout."""
+        """Close the connection. If ``gently`` is true, first send the buffered data, within the handshake timeout."""
         if self._carrier is None:
             return
         self._carrier = None
@@ -116,7 +120,7 @@ class MuxProtocol(protocol.Protocol):
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Register for backpressure and limit the unsent data in the kernel."""
+        """Register as the transport's producer, and limit how much unsent data the kernel buffers."""
         self.transport.registerProducer(self, True)
         below = self.transport
         while isinstance(below, ProtocolWrapper):

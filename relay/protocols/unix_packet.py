@@ -17,14 +17,14 @@ from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStrea
 from zope.interface import implementer
 
 RECORD_BYTES_MAX: Final = 1024
-"""The size of erpc's read buffer."""
+"""The largest record that is written. This is the size of the read buffer in Go's erpc library."""
 
 
 class _Connection(unix.Server):
     """An accepted connection."""
 
     def doRead(self) -> Any:
-        """Pass the next record to the protocol. Return the reason if the connection has ended."""
+        """Pass the next record to the protocol. If the connection has ended, return the reason."""
         try:
             # With MSG_TRUNC, Linux returns the record's full size, which the sender's socket buffer limits.
             size = self.socket.recv_into(bytearray(1), 1, socket.MSG_PEEK | socket.MSG_TRUNC)

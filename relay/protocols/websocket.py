@@ -5,14 +5,15 @@
                                        └─ permessage-deflate ────▶ stays, and passes events to a WebSocket
 
 Autobahn's protocol takes about 8 KB, 130 us per handshake and 15-30 us per message, so it handles only rare cases:
-extensions, unusual requests and rejections. Switching to ``WebSocket`` drops all references to it, and passes on any
-bytes that arrived with the handshake.
+extensions, unusual requests and rejections. When a connection switches to ``WebSocket``, the Autobahn object is
+released, and any bytes that followed the handshake are passed on.
 
-The subprotocol or the path selects the dialect (``relay.dialects.registry.SubprotocolSelector``). A client that offers
-no known subprotocol is rejected, because the encodings cannot be distinguished later. Rejections are complete HTTP
-responses with an explanation.
+The subprotocol or the path selects the client's protocol (see ``relay.dialects.registry.SubprotocolSelector``). A
+client that offers no known subprotocol is rejected, because its encoding cannot be recognized from its messages.
+Rejections are complete HTTP responses with an explanation.
 
-The close code is 1000 for ``normal``, and otherwise 4000 plus the close reason. A client's close code is echoed.
+The WebSocket close code is 1000 for the close reason ``normal``. For any other reason, it is 4000 plus the reason's
+number. If the client closes first, its own code is echoed.
 """
 
 from __future__ import annotations
@@ -50,7 +51,10 @@ log = Logger()
 CODE_NORMAL: Final = 1000
 GOING_AWAY: Final = 1001
 PAGE_GONE: Final = write(kinds.GOODBYE, Goodbye(kinds.IDLE, text="its page was closed"))
-"""The goodbye implied by a browser's ``GOING_AWAY``: the page is closed, so the session will not be resumed."""
+"""The close message that is passed to the core when a browser closes with the code ``GOING_AWAY``.
+
+The code means that the page was closed, so the session will not be resumed.
+"""
 
 
 class WebSocketPeer(Peer):
@@ -61,7 +65,8 @@ class WebSocketPeer(Peer):
     carrier = 0x10000
 
     def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
-        """Create an output that sends each of the dialect's writes as one message."""
+        """Create an output object that sends each write of the protocol adapter ``machine`` as one WebSocket message.
+        """
         return WebSocketOutput(machine, self.outbox, websocket.TEXT if machine.text else websocket.BINARY, whole)
 
     def last_frame(self, reason: int, text: str) -> bytes:
@@ -99,7 +104,10 @@ class WebSocket(StreamProtocol):
         self.opcode = opcode
         self.machine = machine
         self._partial: bytearray | None = None
-        """The start of a frame that is left for the fast path, which needs it in one piece."""
+        """The first bytes of an incomplete frame.
+
+        They are buffered because the C fast path handles only whole frames.
+        """
         self._wanted = 0
 
     def dataReceived(self, data: bytes) -> None:
@@ -168,7 +176,7 @@ class WebSocket(StreamProtocol):
 
 
 class DialectWebSocket(WebSocket):
-    """A ``WebSocket`` for third-party protocols. As in ``DialectStreamProtocol``, any input counts as a heartbeat."""
+    """A ``WebSocket`` for third-party protocols. Any input from the client counts as a heartbeat."""
 
     __slots__ = ()
 
@@ -194,7 +202,7 @@ def _disabled_specs(listener: Listener) -> list[str]:
 def denied(
     arrival: PendingConnection, path: str, page: str, host: str, subprotocols: Iterable[str] = ()
 ) -> tuple[int, str] | None:
-    """Check a request's path, Origin and Host. Return an HTTP status and message to reject it, or None."""
+    """Check a request's path, Origin and Host. Return None if it is allowed, or else an HTTP status and message."""
     options = arrival.listener_context.listener.websocket
     websockets = arrival.listener_context.websockets
     if websockets is None or not websockets.offers.serves(path, subprotocols):
@@ -205,12 +213,13 @@ def denied(
 
 
 def located(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | None:
-    """Resolve the client's address.
+    """Determine the client's real address, and record it in ``arrival``.
 
-    Return an HTTP status and message if a client behind a proxy is rejected, and None otherwise.
+    Return an HTTP status and a message if the client is behind a proxy and may not connect. Otherwise return None.
 
-    A page that reaches this host through DNS rebinding may connect, but gets no session without a token. Accepting the
-    connection lets the page see why it was rejected, because browsers hide the status of a failed upgrade.
+    A web page that reaches this host through DNS rebinding is not treated as local, so it needs a token to log in. Its
+    connection is still accepted here. Browsers hide the status of a failed upgrade, so the page could not otherwise
+    learn why it was rejected.
     """
     client = arrival.listener_context.locality.client(arrival.host, headers, arrival.local)
     arrival.local = client.local

@@ -22,7 +22,7 @@ from relay.wire import websocket
 from relay.wire.deflate import SharedCompressor
 
 WINDOW_BITS: Final = 12
-"""This limits a connection's decompressor to 11 KB, instead of the default 40 KB."""
+"""The compression window size. This value limits a connection's decompressor to 11 KB instead of 40 KB."""
 
 
 class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autobahn has no types
@@ -88,7 +88,10 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
     # --- with an extension: Autobahn's events to the WebSocket, its frames to the transport -------------------------
 
     def write_frames(self, data: bytes) -> None:
-        """Send the outbox's joined frames in one write, compressing those that are messages."""
+        """Send the concatenated frames in ``data`` in one write.
+
+        Data frames are compressed, and control frames are not.
+        """
         compress = self._compressor.frame
         frames = [
             compress(opcode, payload) if opcode < websocket.CLOSE else websocket.server_frame(opcode, payload)
@@ -110,7 +113,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         self.event(websocket.BINARY if isBinary else websocket.TEXT, payload)
 
     def onPing(self, payload: bytes) -> None:
-        """Answer a ping through the outbox, which is bounded."""
+        """Answer a ping. The pong goes through the connection's outbox, whose size is limited."""
         self.event(websocket.PING, payload)
 
     def onPong(self, payload: bytes) -> None:
@@ -158,7 +161,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
     def dataReceived(self, data: bytes) -> None:
-        """Pass the handshake to Autobahn, and all later data too if an extension is in use."""
+        """Pass the handshake to Autobahn. If an extension was negotiated, also pass it all later data."""
         carried = self.carried
         if carried is not None and carried.peer.ended:
             carried.peer.forget(data)
@@ -172,7 +175,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
                 self.failHandshake("the request cannot be read")
 
     def connectionLost(self, reason: Failure) -> None:
-        """Notify the ``WebSocket``, or release the connection if its handshake never completed."""
+        """Notify the ``WebSocket``, or stop counting the connection if its handshake never completed."""
         super().connectionLost(reason)
         # Autobahn's fired Deferreds refer to this object. Break the cycle so that it is freed without the GC.
         self.is_closed = self.is_open = self.transport = None
@@ -194,7 +197,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         options = listener_context.listener.websocket
         self.offers = offers
         self.compressor = cache(SharedCompressor)
-        """Returns the listener's compressor for a number of window bits."""
+        """A function that takes a number of window bits and returns the listener's shared compressor for it."""
         self.protocols = offers.subprotocols
         self.setProtocolOptions(
             versions=[13],

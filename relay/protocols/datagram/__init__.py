@@ -1,1 +1,1 @@
-"""The socket, demultiplexer, timers and base classes (endpoint, port, transport) that datagram transports share."""
+"""Code that all UDP-based transports share: sockets, demultiplexing, timers and base classes."""

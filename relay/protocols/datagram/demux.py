@@ -1,15 +1,21 @@
-"""Demultiplexes datagrams when several transports share one UDP address. The first matching row wins:
+"""Routes each datagram to the right transport when several transports share one UDP address.
+
+A datagram goes to the first transport in this table whose description it matches:
 
 ======  ===============================================================================================================
-stun    STUN's cookie at bytes 4 to 8, or a first byte of 0x40 to 0x7F from a client with an allocation (RFC 9443)
-udp     a hello, a packet with a known connection ID, or STUN if there is no STUN listener
-quic    a long header of version 1 or 2, or a packet with a known connection ID
-kcp     everything else, because its encrypted datagrams can start with any bytes
+stun    a STUN message (magic cookie at bytes 4 to 8), or TURN channel data (a first byte of 0x40 to 0x7F)
+        from a client that has a TURN allocation (RFC 9443)
+udp     a handshake request, a packet with a known connection ID, or a STUN message if there is no STUN listener
+quic    a packet with a long header of QUIC version 1 or 2, or a packet with a known connection ID
+kcp     everything else, because encrypted KCP datagrams can start with any bytes
 ======  ===============================================================================================================
 
-Without KCP, unmatched datagrams are routed by their first byte, so that clients of closed connections can be notified.
-Each port has its own descriptor for the shared socket and closes it independently. Whichever port reads a batch
-dispatches it for all of them.
+If the address has no KCP listener, a datagram that matches no row goes to ``quic`` or ``udp``, depending on its first
+byte. That transport can then notify a client whose connection no longer exists.
+
+Each transport has a port object with
+its own descriptor for the shared socket, so the ports can be closed independently. Any of the ports may read a batch of
+datagrams, which is then distributed among all the ports.
 """
 
 from __future__ import annotations
@@ -34,7 +40,10 @@ class DemuxedPort(Protocol):
 
 
 class DatagramDemux:
-    """Dispatches the datagrams of one address. ``members`` maps each transport to its port and socket, in ``ORDER``."""
+    """Distributes the datagrams that arrive at one address among the ports that share it.
+
+    ``members`` maps the name of each transport to its port and socket. The entries are sorted as in ``ORDER``.
+    """
 
     def __init__(self) -> None:
         self.members: dict[str, tuple[DemuxedPort, socket.socket]] = {}
@@ -70,8 +79,8 @@ class DatagramDemuxRegistry:
     ) -> tuple[socket.socket, DatagramDemux]:
         """Add ``port`` to the demultiplexer for ``address``. Return the port's socket and the demultiplexer.
 
-        The port uses the socket ``given`` if there is one. Otherwise it duplicates the socket of another transport on
-        that address, or binds a new one. Binding may raise ``ConfigError`` or ``OSError``.
+        If ``given`` is a socket, the port uses it. Otherwise, if another transport already listens on ``address``, its
+        socket is duplicated. Failing that, a new socket is bound. Binding may raise ``ConfigError`` or ``OSError``.
         """
         door = self._doors.get(datagram_address(address))
         if given is None and door is not None and transport not in door.members:

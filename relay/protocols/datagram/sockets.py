@@ -1,8 +1,8 @@
-"""A UDP socket that reads many datagrams per wake-up and sends many per system call.
+"""A UDP socket that reads many datagrams each time it becomes readable, and sends many per system call.
 
 On Linux 5.0 and later, it uses UDP_GRO and UDP_SEGMENT. With these options, datagrams that have the same size and
 address pass through the kernel in blocks of up to 64 KiB. This raises throughput from 250,000 to 1.5 million datagrams
-a second. Without them, each datagram takes one system call.
+a second. Without the options, each datagram takes one system call.
 
 Datagrams that the kernel rejects are dropped, as they might be on a network. The protocols above this layer retransmit
 what they need.
@@ -31,11 +31,17 @@ from relay.errors import ConfigError
 log = Logger(namespace="relay.protocols.datagrams")
 
 READS_MAX: Final = 1024
-"""The most reads per wake-up. It is high because all of the port's clients share it, whereas every TCP connection is
-read in each reactor iteration. With a low limit, datagrams would queue in the kernel whenever the node is busy.
+"""The maximum number of reads each time the socket becomes readable.
+
+The limit is high because one UDP socket serves all of a port's clients, whereas each TCP client has its own socket,
+which is read in every reactor iteration. With a low limit, datagrams would queue in the kernel whenever the node is
+busy.
 """
 READ_BYTES_MAX: Final = 262_144
-"""The most bytes read per wake-up. It matches the limit for a TCP connection, because one client may send them all."""
+"""The maximum number of bytes to read each time the socket becomes readable.
+
+This equals the limit for one TCP connection, because all of the bytes may come from one client.
+"""
 BUFFER_BYTES: Final = 4_194_304
 """The requested size of the kernel's buffers. The actual size depends on ``net.core.rmem_max`` and on privileges."""
 DATAGRAM_BYTES_MAX: Final = 65_535
@@ -148,7 +154,10 @@ class DatagramSender:
 
 @implementer(IReadDescriptor)
 class DatagramSocket(DatagramSender):
-    """A UDP socket in the reactor. It calls ``receive(batch)`` once per wake-up."""
+    """A UDP socket that the reactor watches.
+
+    Whenever it is readable, ``receive`` is called with a batch of datagrams.
+    """
 
     def __init__(self, made: socket.socket, reactor: IReactorFDSet, receive: Callable[[Batch], None]) -> None:
         super().__init__(made)
@@ -186,7 +195,7 @@ class DatagramSocket(DatagramSender):
         return self._socket.fileno()
 
     def doRead(self) -> None:
-        """Read the waiting datagrams, up to the per-wake-up limits."""
+        """Read the waiting datagrams, up to ``READS_MAX`` reads and ``READ_BYTES_MAX`` bytes."""
         batch: Batch = []
         receive, buffer, view = self._socket.recvmsg_into, [self._buffer], self._view
         reads, left = READS_MAX, READ_BYTES_MAX

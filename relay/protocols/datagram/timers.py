@@ -3,9 +3,9 @@
 Transports that retransmit after 30 ms cannot use ``relay.util.timer_wheel``, which ticks every 50 ms. They need finer
 deadlines, and a timer that costs nothing while all connections are idle.
 
-Entries with the same deadline share a bucket. A port with thousands of connections rounds its deadlines to a multiple
-of ``grain`` seconds, so that it wakes up less often. Moving a deadline earlier leaves a stale entry in the old bucket,
-and that entry is skipped.
+Connections with the same deadline share a bucket. A port with thousands of connections rounds its deadlines to a
+multiple of ``grain`` seconds, so that the timer fires less often. When a deadline is moved earlier, the connection also
+stays in its old bucket. That stale entry is skipped when the old bucket expires.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ log = Logger(namespace="relay.protocols.deadlines")
 log_of_rounded = Logger(namespace="relay.protocols.fine_wheel")
 
 GRAIN_S: Final = 0.005
-"""The rounding for ports whose connections retransmit after about 30 ms."""
+"""The granularity of deadlines, in seconds, for ports whose connections retransmit after about 30 ms."""
 
 
 class HasDeadline(Protocol):
-    """An entry of a ``DeadlineHeap``. The heap manages ``due``, which is the deadline or 0 if there is none."""
+    """An entry of a ``DeadlineHeap``. The heap sets ``due`` to the entry's deadline, or to 0 if it has none."""
 
     due: float
 

@@ -1,7 +1,9 @@
 """Encodes the response to ``GET /events`` (``relay.protocols.http.events``) as server-sent events or JSON lines.
 
-An event's ID holds the client's position in each channel that has a history, in the order of the request. For example,
-``17-9f3a,,4-77c0`` means offset 17 in the first channel and offset 4 in the third.
+An event's ID holds the client's position in each requested channel that stores a history of its messages. The positions
+are separated by commas, and are in the same order as the channels in the request. Each position consists of an offset
+and an epoch, which identifies the history. For example, ``17-9f3a,,4-77c0`` means offset 17 in the first channel, no
+position in the second, and offset 4 in the third.
 """
 
 from __future__ import annotations
@@ -32,7 +34,10 @@ LINES: Final = "lines"
 POLL: Final = "poll"
 NDJSON: Final = b"application/x-ndjson"
 HELD_BYTES_MAX: Final = 1_048_576
-"""Once this much is waiting for the last subscription to be answered, the response starts anyway."""
+"""The limit on the events that are buffered until all subscriptions have been confirmed.
+
+If it is exceeded, the response starts without waiting for the remaining confirmations.
+"""
 
 Refusal = Callable[[errors.RelayError], Response]
 """Converts an error to an HTTP response."""
@@ -43,7 +48,7 @@ class EventStreamRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         since: A starting position, or None, for each of ``channels``.
-        tokens: The subscription tokens for the first of ``channels``, in the same order.
+        tokens: The subscription tokens, in the same order as ``channels``. There may be fewer tokens than channels.
     """
 
     channels: tuple[str, ...]
@@ -75,7 +80,7 @@ class EventPayload(msgspec.Struct, omit_defaults=True):
 
 
 def said(message: Message) -> bytes:
-    """Encode a publication or a push as one line of JSON."""
+    """Encode a publication or a direct message (push) as one line of JSON."""
     get, sender = message.get, message.sender
     found = EventPayload(
         offset=get(kinds.OFFSET, 0), at_ms=get(kinds.ACCEPTED_AT, 0), retained=bool(message.flags & kinds.RETAINED),
@@ -141,9 +146,10 @@ class SseFormat:
         return encode(ServerSentEvent(msgspec.json.encode(about).decode(), name=name, retry_ms=back_ms or None))
 
     def begin(self, place: str) -> bytes:
-        """Return the event that sets the starting position, or a comment if there is none.
+        """Return an event whose ID is the starting position ``place``, or an SSE comment if ``place`` is empty.
 
-        The event has data because event-source-polyfill and others ignore the ID of an event without any.
+        The event includes a data field, because clients such as event-source-polyfill ignore the ID of an event that
+        has no data.
         """
         return self.placed(place, self.notice("position", {"id": place})) if place else BEAT
 
@@ -168,7 +174,7 @@ class JsonLinesFormat:
         return msgspec.json.encode({"event": name, **about}) + b"\n"
 
     def begin(self, place: str) -> bytes:
-        """Return the line that has the starting position, or an empty line if there is none."""
+        """Return a line that reports the starting position ``place``, or an empty line if ``place`` is empty."""
         return self.notice("position", {"id": place}) if place else self.beat
 
 
@@ -178,15 +184,17 @@ FORMS: Final = (SseFormat(), JsonLinesFormat())
 class EventStreamProtocol(HttpStreamProtocol):
     """The session of one ``/events`` client.
 
-    The response starts only after the core has answered every subscription, so that a denied channel becomes an HTTP
-    error. Events that arrive earlier are buffered, because an ID must have a position for every channel. A ping sent
-    after the subscriptions shows that the core has seen all of them, but a store may answer later than that.
+    The response starts only after the core has accepted or rejected every subscription, so that a rejection can be
+    reported as an HTTP error. Events that arrive earlier are buffered, because an event's ID must contain a position
+    for every channel. The subscribe requests are followed by a ping, and the pong shows that the core has received all
+    of them. A reply that depends on the history store may still arrive after the pong.
 
-    A position advances only with the event that it covers, and passes a gap only after the ``gap`` event. The client
-    can therefore resume from the last ID that it has, wherever the connection breaks.
+    An ID never points past an event that the client has not been sent. If some events are no longer stored, the ID
+    skips them only after a ``gap`` event has reported the loss. The client can therefore always resume from the last ID
+    that it received, no matter when the connection breaks.
 
     Args:
-        start: The response headers, or empty for a long poll.
+        start: The encoded response headers, or ``b""`` for a long poll.
         refusal: Builds the response for an error that occurs before the stream starts.
     """
 
@@ -223,7 +231,10 @@ class EventStreamProtocol(HttpStreamProtocol):
         """The positions that take effect when the response starts."""
         patterns = [each for each in request.channels if names.is_pattern(each)]
         self._overlapped = {name for name in request.channels if any(names.matches(each, name) for each in patterns)}
-        """The channels whose live events can overtake their history, because a pattern also delivers them."""
+        """The requested channels that also match a requested pattern.
+
+        The pattern can deliver a new event on such a channel before the channel's older events have been replayed.
+        """
         self.error: errors.RelayError | None = None
         """The error that prevented the stream from starting."""
 
@@ -295,7 +306,7 @@ class EventStreamProtocol(HttpStreamProtocol):
         return bool(shared.place) and shared.message.name in self._places
 
     def _placed(self, shared: EncodedEvent) -> bytes:
-        """Advance the position past an event that is in a history, and return the event with its ID."""
+        """Advance the client's position past an event from a channel's history, and return the event with its ID."""
         message, event = shared.message, self._framed(shared)
         name = message.name
         if name in self._unanswered:
@@ -318,7 +329,7 @@ class EventStreamProtocol(HttpStreamProtocol):
         self.line.write(self._form.notice(name, about, back_ms))
 
     def _joined(self, message: Message) -> None:
-        """Record the position from a subscribe reply, and report a gap if recovery failed."""
+        """Record the position in a subscribe reply. Report a gap if the missed events could not be recovered."""
         at = message.seq - 1
         name = self._request.channels[at]
         reply = read(message, Subscribed)
@@ -332,7 +343,7 @@ class EventStreamProtocol(HttpStreamProtocol):
         self._answered(name)
 
     def _answered(self, name: str) -> None:
-        """Note that a subscription was answered. After the last one, the client can be given its position."""
+        """Record that a subscription was accepted or rejected. After the last one, send the client its position."""
         self._unanswered.discard(name)
         if self._held is not None:
             self._begin()
@@ -340,7 +351,7 @@ class EventStreamProtocol(HttpStreamProtocol):
             self.line.write(self._form.begin(self.place))
 
     def _begin(self) -> None:
-        """Start the response if all subscriptions are answered, or close if one of them failed."""
+        """Start the response once all subscriptions have been accepted. Close the connection if one was rejected."""
         if self._held is None or not self._ponged:
             return
         if self.error is not None:

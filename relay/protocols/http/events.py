@@ -3,12 +3,15 @@
     curl -N 'localhost:8080/events?channel=room.*&channel=news'
 
 The ``format`` parameter selects the response:
-    events: Server-sent events. Unnamed events are publications, and named ones describe the stream.
+    events: Server-sent events. Events without a name are publications. Named events, such as ``gap``, report on the
+        stream itself.
     lines: The same events as lines of JSON. ``Accept: application/x-ndjson`` also selects this.
-    poll: One JSON object with the available events, waiting up to ``wait_s`` for the first.
+    poll: One JSON object that lists the available events. If there are none, the request waits for up to ``wait_s``
+        seconds.
 
-To resume, a client sends the last event's ID as ``Last-Event-ID``, as browsers do, or as ``since``. Missed publications
-are sent first, and a ``gap`` event reports that some are no longer stored.
+To resume, a client sends the last event's ID in the ``Last-Event-ID`` header (as browsers do) or in the ``since``
+parameter. The publications that it missed are sent first. If some of them are no longer stored, the client also
+receives a ``gap`` event.
 """
 
 from __future__ import annotations
@@ -48,15 +51,24 @@ FIELDS_MAX: Final = 1000
 LAST_ID: Final = b"last-event-id"
 TRUE: Final = ("", "1", "true", "yes")
 EPOCH: Final = re.compile(r'[^\x00-\x1f"\\]*')
-"""What an epoch in an event ID may consist of. It can be sent back to the client, in a line or a JSON string."""
+"""Matches a valid epoch, which is the part of an event ID that identifies a channel's history.
+
+The epoch may be sent back to the client, so it must be safe both in an SSE line and in a JSON string.
+"""
 FALSE: Final = ("0", "false", "no")
 
 Identify = Callable[[Request], Identity | str | Awaitable[Identity | str]]
-"""Authenticates a request. Returns an identity, or a client token ("" for none) for the core to verify."""
+"""Authenticates a request. It returns either an identity or a client token that the core must still verify.
+
+The token is "" if the request has no credentials.
+"""
 
 
 class EventsEndpoint:
-    """Serves ``/events`` on one listener. ``refusal`` and ``refused`` build responses for relay and HTTP errors."""
+    """Serves ``/events`` on one listener.
+
+    ``refusal`` builds the response for a ``RelayError``, and ``refused`` builds the response for an ``HttpError``.
+    """
 
     def __init__(self, identify: Identify, refusal: Refusal, refused: Callable[[HttpError], Response]) -> None:
         self._identify = identify

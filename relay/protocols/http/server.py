@@ -2,7 +2,7 @@
 
 ``RequestHead`` inspects the first request's headers before any HTTP or Autobahn object is created, so WebSocket
 connections avoid the cost of those objects. A keep-alive connection, typically from a proxy, can also upgrade in a
-later request. The route for the WebSocket path then hands it over.
+later request. In that case, the HTTP route for the WebSocket path hands the connection over.
 
 The headers of the first request must arrive within the handshake timeout. Those of a later request must arrive within
 ``http.idle_timeout_s`` of the previous response. ``http.request_bytes_max`` limits the size of the headers, and each
@@ -49,7 +49,7 @@ class RequestHead(SetupProtocol):
     __slots__ = ()
 
     def step(self) -> None:
-        """Hand over once the headers are complete, or reject them if they are too large."""
+        """Hand the connection over once the headers are complete. Reject the request if they are too large."""
         listener_context = self.arrival.listener_context
         end = self.data.find(HEAD_END)
         if end < 0 or end > listener_context.listener.http.request_bytes_max:
@@ -105,13 +105,16 @@ class AdmittedRoutes:
 
 
 def _is_admitted(context: ListenerContext, request: Request) -> bool:
-    """Return whether the real client behind a trusted proxy may connect. The proxy itself was checked earlier."""
+    """Return whether the client may connect, if its request came through a trusted proxy.
+
+    The proxy's own address was checked when it connected.
+    """
     address = request.caller.address
     return address == request.client.host or not context.gate.admit(address, context.name)
 
 
 Divert = Callable[[HttpConnection, ParsedHead], RequestProcessor | None]
-"""Returns the processor for a request, or None to leave the request to the listener's routes."""
+"""A function that may take over a request. It returns a request processor, or None to use the listener's routes."""
 
 
 class _DivertingFactory(HttpFactory):
@@ -136,7 +139,7 @@ class HttpServer:
         self.configure()
 
     def divert(self, divert: Divert) -> None:
-        """Offer the requests of future connections to ``divert`` first."""
+        """On future connections, let the function ``divert`` take over each request before it is routed."""
         self._factory = _DivertingFactory(self._factory, divert)
 
     def configure(self) -> None:
@@ -157,7 +160,10 @@ class HttpServer:
         return self._factory.connection(visitor, lambda: listener_context.leave(arrival.host))
 
     def find(self, request: Request) -> Route:
-        """Return the request's route, after applying admission control to a client behind a trusted proxy."""
+        """Return the request's route.
+
+        If the request came through a trusted proxy, first check that the client may connect.
+        """
         known = request.known
         if known.route is not None:
             request.rest = known.rest

@@ -1,11 +1,11 @@
 """Streaming HTTP responses that the core treats as client connections, each with a full session.
 
-The connection's input is the request and any follow-up requests. Its output is the response body. The client is
-therefore limited, throttled, monitored and shown to operators like any other. The response has no length and ends when
-the connection closes, which also works with HTTP/1.0 clients and proxies.
+The connection's input is the request and any follow-up requests. Its output is the response body. The same limits and
+monitoring therefore apply as for any other client, and operators see it in the list of sessions. The response has no
+Content-Length and ends when the connection closes, which also works with HTTP/1.0 clients and proxies.
 
 ``streaming_response`` starts a streaming response. ``long_poll`` buffers the output and returns it as an ordinary
-response, so the HTTP server keeps the connection. ``upgraded`` turns a request into a WebSocket after its route has
+response, so the HTTP server can reuse the connection. ``upgraded`` turns a request into a WebSocket after its route has
 checked it.
 """
 
@@ -65,7 +65,7 @@ class HttpStreamWriter(StreamOutput):
         self.outbox.send(self.framed(head + body), key, flags)
 
     def ping(self) -> None:
-        """Send a keepalive. The client cannot reply, so it counts as alive while the transport accepts writes."""
+        """Send a keepalive. The client cannot reply, so it is considered alive as long as writes succeed."""
         if self.machine.beat:
             self.outbox.send(self.machine.beat, None, CONTROL)
         if self.answer is not None and self.answer.connection is not None:
@@ -99,7 +99,7 @@ class HttpStreamPeer(Peer):
         return HttpStreamWriter(machine, self.outbox, partial(self.clock.callLater, 0))
 
     def last_frame(self, reason: int, text: str) -> bytes:
-        """Return the dialect's final bytes."""
+        """Return the bytes with which the protocol adapter ends the response."""
         return self.machine.last(reason, text)
 
 
@@ -196,7 +196,7 @@ def upgraded(request: Request, machine: DialectProtocol) -> Response:
 
 
 class BufferingTransport:
-    """A transport that buffers its output for a long poll. It calls ``done`` on each write and on closing."""
+    """A transport that buffers its output for a long poll. It calls ``done`` after each write and when it is closed."""
 
     def __init__(self, done: Callable[[], None]) -> None:
         self._done = done

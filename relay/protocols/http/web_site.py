@@ -20,8 +20,8 @@ class WebSiteServer:
     """Accepts a listener's HTTP connections for ``resource``.
 
     Args:
-        body_bytes_max: Returns the size limit of a request body. ``twisted.web`` has none, and receives the whole body
-            before the resource can reject it.
+        body_bytes_max: Returns the size limit of a request body. ``twisted.web`` has no such limit, and receives the
+            whole body before the resource can reject it.
     """
 
     def __init__(self, context: ListenerContext, resource: IResource, body_bytes_max: Callable[[], int]) -> None:
@@ -56,7 +56,7 @@ class _ListenerSite(Site):
     closing = False
 
     def log(self, request: Any) -> None:
-        """Write no access log: a query string may contain a ticket."""
+        """Do not log the request, because its query string may contain an authentication ticket."""
 
 
 class _BoundedRequest(Request):

@@ -19,7 +19,7 @@ from relay.wire.kcp.options import KcpOptions, options_for
 
 
 def options_of(settings: Kcp) -> KcpOptions:
-    """Return the profile's session options with the configured overrides applied. Raises ``ConfigError``."""
+    """Return the session options of the configured KCP profile, with any overrides applied. Raises ``ConfigError``."""
     changed: dict[str, int] = {}
     if settings.window:
         changed |= {"send_window": settings.window, "receive_window": settings.window}

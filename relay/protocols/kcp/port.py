@@ -6,14 +6,16 @@
                                                 ├─▶ a session that migrated (authenticated ciphers only)
                                                 └─▶ a new session, if the segment is PUSH 0 and the client is admitted
 
-A datagram that fails decryption, is not entirely valid KCP or belongs to no session creates no state.
+PUSH 0 is the first data segment of a KCP conversation. Nothing is stored for a datagram that cannot be decrypted, is
+malformed or belongs to no session.
 
-A new peer must prove that it can receive at its address by echoing a timestamp. Until it does, it is sent at most three
-times as many bytes as it has sent. At most ``unproven_max`` sessions may be waiting for this proof. The clock starts at
-a random value, so that timestamps cannot be guessed.
+A source address can be spoofed, so a new peer must prove that it receives our datagrams. It does so by echoing one of
+our timestamps. Until then, the port sends it at most three times as many bytes as it has received from that peer. At
+most ``unproven_max`` sessions may be waiting for this proof. The clock starts at a random value, so that timestamps
+cannot be guessed.
 
-Retransmissions use a deadline heap, which costs nothing while it is empty. Idle sessions are checked together every
-``SWEEP_S`` seconds.
+Retransmissions are scheduled in a ``DeadlineHeap``, which uses no CPU time while it is empty. Idle sessions are checked
+together every ``SWEEP_S`` seconds.
 """
 
 from __future__ import annotations
@@ -45,8 +47,11 @@ from relay.wire.kcp.session import KcpSession, first_payload
 log = Logger(namespace="relay.protocols.kcp")
 
 REPLACE_SILENCE_MS: Final = 5000
-"""Without an authenticated cipher, a new conversation from the same address replaces the old one only after this much
-silence. Otherwise anyone who can spoof a client's address could end its session."""
+"""How long a session must be silent before a new KCP conversation from the same address may replace it.
+
+Without this delay, anyone who can spoof a client's address could end that client's session. The delay does not apply if
+the cipher authenticates datagrams.
+"""
 SMUX_VERSIONS: Final = (1, 2)
 
 TIMED_OUT: Final = Failure(error.TimeoutError("nothing was received within the idle timeout"))
@@ -163,7 +168,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
     def _move(
         self, mover: KcpTransport, first: tuple[int, int, int, int], place: Address, known: KcpTransport | None
     ) -> KcpTransport | None:
-        """Migrate a session to a new address, but only if the segment cannot be a replay of an earlier one."""
+        """Move the session ``mover`` to a new address, unless the segment from that address could be a replay."""
         if known is not None or not mover.session.kcp.fresh(*first[1:]):
             return None
         self.sessions.pop(mover.place, None)

@@ -1,9 +1,11 @@
-"""Multiplexes a KCP session with smux. Each smux stream is a separate transport, and so a separate connection.
+"""Carries several streams over one KCP session, using the smux multiplexing protocol.
+
+Each stream has its own transport, so the rest of relay treats it as a separate connection.
 
     KcpTransport ─▶ SmuxSession (``relay.wire.kcp.smux``) ─▶ SmuxTransport ─▶ protocol detection ─▶ StreamProtocol
 
-A stream ends with FIN. relay's protocols do not support half-open connections, so the peer's FIN also closes our
-direction once the data before it has been delivered.
+A stream ends with FIN. relay's protocols do not support half-open connections. When the peer sends FIN, the data that
+preceded it is delivered, and the stream is then closed in both directions.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ from relay.wire.kcp import smux
 log = Logger(namespace="relay.protocols.kcp_smux")
 
 SMUX_HELD_BYTES_MAX: Final = 4_194_304
-"""Stop reading the session when its streams buffer this much in total. Version 1 has no other flow control."""
+"""Reading from a session is paused when its streams together have buffered this many bytes.
+
+This is the only flow control in smux version 1.
+"""
 STREAM_WAITING_BYTES_MAX: Final = 262_144
 """Pause a stream's producer when this much output is waiting for the stream's window or for KCP."""
 
@@ -51,7 +56,9 @@ class SmuxSession:
         self._over = function
 
     def beat(self, alive_every: int, silent_max: int) -> None:
-        """Run the keepalive logic. This is called on every sweep, the port's periodic check of its sessions.
+        """Send a keepalive if one is due, or abort the session if it has been silent for too long.
+
+        The port calls this on every sweep, which is its periodic check of all sessions.
 
         Args:
             alive_every: The number of sweeps between keepalives.
@@ -87,7 +94,7 @@ class SmuxSession:
         self.connectionMade()
 
     def connectionMade(self) -> None:
-        """Register for the KCP session's backpressure."""
+        """Register as the KCP session's producer, in order to be paused when its send buffer is full."""
         self.transport.registerProducer(self, True)
 
     def dataReceived(self, data: bytes) -> None:
@@ -203,7 +210,10 @@ class SmuxTransport:
             self._session.machine.finish(self._sid)
 
     def pause(self, yes: bool) -> None:
-        """Apply or release the KCP session's backpressure."""
+        """Pause the stream's producer if ``yes`` is true, because the KCP session's buffer is full.
+
+        Otherwise resume it.
+        """
         self._pause("session", yes)
 
     def lost(self, reason: Failure) -> None:
@@ -267,7 +277,7 @@ class SmuxTransport:
         self._session.flush()
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
-        """Register a producer, to be paused while the stream or the session is full."""
+        """Register a producer, to be paused while the send buffer of the stream or the session is full."""
         self._producer = producer
 
     def unregisterProducer(self) -> None:

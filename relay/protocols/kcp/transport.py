@@ -1,12 +1,16 @@
-"""The transport for one KCP session. It carries a stream protocol, or smux (``relay.protocols.kcp.smux``).
+"""The transport for one KCP session. It carries one connection, or several that are multiplexed with smux.
 
 ::
 
     datagrams ─▶ KcpPort ─▶ KcpTransport ─▶ protocol detection ─▶ StreamProtocol             one connection
                                   └──▶ SmuxSession ─▶ a transport per stream ─▶ the same     many connections
 
-KCP has no close message. A session ends when all data is acknowledged after ``loseConnection``, when the link is dead,
-when nothing arrives for the idle timeout, or immediately on ``abortConnection``.
+KCP has no close message. A session ends in one of four cases:
+
+- ``loseConnection`` was called, and the peer has acknowledged all data.
+- A segment has been retransmitted too many times.
+- Nothing has arrived within the idle timeout.
+- ``abortConnection`` was called.
 """
 
 from __future__ import annotations
@@ -64,7 +68,7 @@ class KcpTransport(DatagramTransport):
             self.abortConnection()
 
     def settle(self) -> None:
-        """Resume the producer or finish closing, if enough has been acknowledged."""
+        """Resume the producer if the send buffer has drained. Finish a pending close once all data is acknowledged."""
         queued = self.session.kcp.queued_bytes
         if self._closing:
             if not queued:
@@ -120,7 +124,7 @@ class KcpTransport(DatagramTransport):
         self._full = False
 
     def pauseProducing(self) -> None:
-        """Stop delivering data, which lets the receive window close."""
+        """Stop delivering data. The receive window then fills up, which stops the peer from sending."""
         self._paused = True
 
     def resumeProducing(self) -> None:

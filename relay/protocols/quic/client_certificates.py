@@ -1,7 +1,7 @@
 """Verifies client certificates for QUIC.
 
-aioquic requests the certificate and checks that the client has its key. This module verifies the chain, before any of
-the client's data is delivered. Rejected clients get the same TLS alerts as over TCP.
+aioquic requests the certificate and checks that the client holds the matching private key. This module verifies the
+certificate chain before any of the client's data is delivered. Rejected clients get the same TLS alerts as over TCP.
 """
 
 from __future__ import annotations

@@ -5,8 +5,9 @@
               ├─ cannot be decrypted ────────────▶ counted as load         no state is stored
               └─▶ an unvalidated connection, subject to the handshake timeout
 
-The ``retry`` setting decides when a client must validate its address first: ``always``, ``never``, or under ``load``,
-which means that too many handshakes are in progress or too many recent datagrams could not be decrypted.
+The ``retry`` setting decides whether a client must validate its address before a connection is created. Its value is
+``always``, ``never`` or ``load``. With ``load``, validation is required only while too many handshakes are in progress
+or too many recent datagrams could not be decrypted.
 
 A Retry token is valid for 30 seconds, and only from the address that it was issued to (RFC 9000 section 8.1).
 """
@@ -42,7 +43,7 @@ CONNECTION_ID_BYTES_MIN: Final = 8
 VERSIONS: Final = [int(QuicProtocolVersion.VERSION_1), int(QuicProtocolVersion.VERSION_2)]
 LONG_HEADER: Final = 0x80
 WASTED_S: Final = 1.0
-"""How long invalid Initial packets count towards the handshake load."""
+"""For how many seconds an invalid Initial packet is counted when deciding whether the port is under load."""
 
 
 class QuicAcceptor:
@@ -67,7 +68,10 @@ class QuicAcceptor:
         self._wasted_since = 0.0
 
     def begin(self, datagram: bytes, place: Address, now: float) -> QuicTransport | None:
-        """Return a new connection for a datagram, or None if it was ignored or answered statelessly."""
+        """Create and return a connection for a client's first datagram.
+
+        Return None if the datagram was ignored, or was answered with a Retry or Version Negotiation packet.
+        """
         if len(datagram) < SMALLEST_MAX_DATAGRAM_SIZE or not datagram[0] & LONG_HEADER:
             return None
         try:

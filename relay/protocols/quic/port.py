@@ -7,8 +7,8 @@
                          ├─ invalid ────────────────────────▶ ignored     no state is stored
                          └─▶ an unvalidated connection, which is sent at most three times the bytes received
 
-The clock must not be the event loop's cached one. QUIC's pacer works in tens of microseconds, and with a coarse clock
-it keeps rescheduling itself without sending.
+The port needs a precise clock, and must not use the time that the event loop caches. QUIC paces its packets at
+intervals of tens of microseconds. With a coarse clock, the pacer keeps rescheduling itself without sending anything.
 """
 
 from __future__ import annotations
@@ -45,8 +45,9 @@ class QuicPort(ConnectionPort[QuicTransport]):
         ignored: The number of datagrams that belonged to no connection.
         retries: The number of Retry packets sent.
         resumed: The number of resumed connections.
-        early: How many of those sent 0-RTT data.
-        dropped: The number of out-of-band messages dropped because the receiver did not keep up.
+        early: The number of resumed connections that sent 0-RTT data.
+        dropped: The number of out-of-band messages (those sent outside the main stream) that were dropped because the
+            receiver did not keep up.
     """
 
     sweeps = True
@@ -62,7 +63,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
     ) -> None:
         super().__init__(factory, reactor, clock)
         self.connections: dict[bytes, QuicTransport] = {}
-        """Maps every connection ID to its transport. A transport can have several."""
+        """Maps each connection ID to its transport. One transport can have several IDs."""
         self.transports: set[QuicTransport] = set()
         self.opening = 0
         self.ignored = self.retries = self.resumed = self.early = self.dropped = 0
@@ -75,7 +76,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
     # --- in ---------------------------------------------------------------------------------------------------------
 
     def receive(self, batch: Batch) -> None:
-        """Handle the datagrams read in one wake-up. All of them are processed before any is answered."""
+        """Handle a batch of datagrams. The whole batch is processed before any response is sent."""
         now = self.now_s()
         connections = self.connections
         touched: dict[QuicTransport, None] = {}
@@ -108,7 +109,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
         return datagram[1 : 1 + CONNECTION_ID_BYTES] in self.connections
 
     def give(self, transport: QuicTransport, datagram: bytes, place: Address, now: float) -> bool:
-        """Pass a datagram to a connection. Return False if that failed and closed the connection."""
+        """Pass a datagram to a connection. If aioquic raises an exception, close the connection and return False."""
         connection = transport.link.connection
         if transport.opening:
             transport.budget += len(datagram) * AMPLIFICATION_MAX

@@ -1,8 +1,8 @@
 """Single-use session tickets for QUIC (RFC 8446 section 8.1).
 
 Using a ticket removes it, so an attacker cannot replay a client's first packets and the early data in them. Tickets
-live in this process's memory. After a restart, or on another worker, the client needs a full handshake, but replay is
-still impossible.
+live in this process's memory. After a restart, or on another worker, a ticket is unknown. The client then needs a full
+handshake, and replay remains impossible.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Tickets:
-    """Stores up to ``tickets_max`` tickets, evicting the oldest. ``refused`` counts unknown and reused ones."""
+    """Stores up to ``tickets_max`` tickets, evicting the oldest. ``refused`` counts unknown and reused tickets."""
 
     def __init__(self, tickets_max: int) -> None:
         self.refused = 0

@@ -1,12 +1,16 @@
-"""The transport for one QUIC connection. It carries a stream protocol, and out-of-band messages in addition to it.
+"""The transport for one QUIC connection.
+
+The session's frames travel in order on stream 0. Messages can also travel outside that stream, so that they do not wait
+for lost packets. These are called out-of-band messages, or ``apart`` in identifiers.
 
 ::
 
     datagrams ─▶ QuicPort ─▶ QuicTransport ─▶ QuicLink ─┬─ stream 0 ─▶ protocol detection ─▶ StreamProtocol ─▶ core
                                                         └─ out of band ────────────────────▶ StreamProtocol.apart
 
-Before the handshake is complete (0-RTT), only the first frame, the hello, is delivered and answered. Everything after
-it is buffered until the handshake shows that the data is not a replay.
+An attacker can replay data that a client sends before the QUIC handshake is complete (0-RTT data). Only the first frame
+of such data, which is relay's own handshake request (hello), is delivered and answered. The rest is buffered until the
+handshake shows that the data is not a replay.
 """
 
 from __future__ import annotations
@@ -63,9 +67,10 @@ class QuicTransport(DatagramTransport):
 
     @property
     def carries_apart(self) -> tuple[Callable[[bytes, str | None], None] | None, int]:
-        """The ``IPeer.loose`` and ``IPeer.apart`` values, which let the core send messages outside the stream.
+        """The values for ``IPeer.loose`` and ``IPeer.apart``, which let the core send messages out of band.
 
-        They are (None, 0) if the client does not accept DATAGRAM frames.
+        The first is the function that sends such a message, and the second holds the message flags that select it. The
+        result is ``(None, 0)`` if the client does not accept DATAGRAM frames.
         """
         return (self.loosely, APART) if self.link.connection.datagram_bytes_max else (None, 0)
 
@@ -129,7 +134,7 @@ class QuicTransport(DatagramTransport):
     # --- the port ---------------------------------------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Resume the producer or finish closing, if enough has been acknowledged."""
+        """Resume the producer if the send buffer has drained. Finish a pending close once all data is acknowledged."""
         if not self._full and not self._closing:
             return
         queued = self.link.connection.queued_bytes()

@@ -1,8 +1,8 @@
-"""The UDP port for ``transport: stun``. It tells clients their public address, and carries TURN if that is enabled.
+"""The UDP port for ``transport: stun``. It tells clients their public address, and serves TURN if it is enabled.
 
 Binding requests are stateless, and ``transport: udp`` listeners answer them too. NAT behaviour discovery (RFC 5780)
-needs four STUN ports, one for each combination of two addresses and two port numbers. Each of the four can then respond
-to a request that another one received.
+needs four STUN ports, one for each combination of two addresses and two port numbers. A client can then ask for the
+response to be sent from a different one of the four.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class StunPort(DatagramPort):
             self._socket.send(datagrams, place)
 
     def released(self) -> None:
-        """Close a stopping port once its last allocation has been released."""
+        """Close the port if it is stopping and its last TURN allocation has been released."""
         if self.closing and not self.allocations:
             self.soon(self._close)
 
@@ -97,8 +97,8 @@ class StunPort(DatagramPort):
     def _reflect(self, datagram: bytes, place: Address) -> None:
         """Answer an address query from a client of the Majula protocol.
 
-        The source address may be forged. Unless that address has a connection, the response is therefore truncated, so
-        that it cannot be used to amplify an attack.
+        The source address may be forged in order to direct large responses at a victim. The size of the response is
+        therefore limited, unless the address is a loopback address or already has a connection to this node.
         """
         host, port = plain(place)
         known = is_loopback(host) or self.factory.listener_context.addresses.of(host)

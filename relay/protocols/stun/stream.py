@@ -1,7 +1,7 @@
 """STUN and TURN over TCP or TLS, with the messages sent back to back (RFC 8656 section 12.5).
 
-An allocation belongs to its connection and ends with it. A connection without an allocation is subject to the handshake
-timeout. Output that the client does not read in time is dropped, as datagrams would be.
+A TURN allocation is released when the connection that created it closes. A connection without an allocation is closed
+when the handshake timeout expires. If the client reads too slowly, output is dropped, just as datagrams would be.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class StunStream(SetupProtocol):
     # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Register for the transport's backpressure."""
+        """Register as the transport's producer, in order to be paused when its send buffer is full."""
         super().connectionMade()
         self.transport.registerProducer(self, True)
 

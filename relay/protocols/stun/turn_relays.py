@@ -1,6 +1,7 @@
 """The relayed ports of a TURN server: thousands of UDP sockets that the reactor watches through one descriptor.
 
-A separate reader and buffer for each socket would be most of an allocation's cost.
+Each TURN allocation has one of these sockets. Giving every socket its own reactor reader and buffer would account for
+most of the cost of an allocation, so the sockets share one selector.
 """
 # ruff: noqa: N802 - the names of methods are Twisted's
 
@@ -26,7 +27,7 @@ log = Logger(namespace="relay.protocols.turn_relays")
 TRIES_MAX: Final = 256
 """How many ports to try for one allocation, starting from a random one."""
 READS_MAX: Final = 64
-"""The most datagrams to read from one port per wake-up."""
+"""The most datagrams to read from one port each time it becomes readable."""
 
 
 class _Port(DatagramSender):

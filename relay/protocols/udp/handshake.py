@@ -1,9 +1,12 @@
 """The server side of the handshake for relay's own protocol over UDP.
 
-    hello ─ no valid cookie ─▶ retry                      no state is stored
-          ├ duplicate ───────▶ the same accept again
-          └ valid cookie ────▶ accept ─┬─▶ a peer
-                                       └─ secure channel: finish ─▶ a peer
+hello ─ no valid cookie ─▶ retry                      no state is stored
+      ├ duplicate ───────▶ the same accept again
+      └ valid cookie ────▶ accept ─┬─▶ a peer
+                                   └─ secure channel: finish ─▶ a peer
+
+The client starts with a hello. The server answers with a retry packet that contains a cookie, and the client repeats
+its hello with that cookie. This proves that the client receives datagrams at its source address.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ log = Logger(namespace="relay.protocols.udp_transport")
 HELD_FRAMES_MAX: Final = 256
 """How many frames are buffered for a connection whose reading is paused."""
 HELD_BYTES_MAX: Final = 262_144
-"""The same limit in bytes. Whichever is reached first applies."""
+"""How many bytes are buffered for a connection whose reading is paused. ``HELD_FRAMES_MAX`` also applies."""
 _KINDS_ANSWERING: Final = frozenset((kinds.REPLY, kinds.ERROR))
 
 
@@ -79,11 +79,14 @@ class UdpTransport(DatagramTransport):
         self.link = link
         self.place = place
         self.opening = opening
-        """The address and nonce of the hello. If that hello is repeated, ``accepted`` is sent again."""
+        """The address and nonce of the client's handshake request (hello).
+
+        If the client repeats that request, the response stored in ``accepted`` is sent again.
+        """
         self.accepted = b""
         self.handshake: ServerHandshake | None = None
         self.arrival: PendingConnection | None = None
-        """Set until the secure channel's handshake is complete."""
+        """The ``PendingConnection`` while the secure channel's handshake is in progress, and otherwise None."""
         self.unproven = False
         self.challenged_at = 0.0
         self.token = b""
@@ -153,7 +156,7 @@ class UdpTransport(DatagramTransport):
         return [head + sealer.seal(content, head) for content in self.link.transmit(now)]
 
     def settle(self) -> None:
-        """Resume the producer or finish closing, if enough has been acknowledged."""
+        """Resume the producer if the send buffer has drained. Finish a pending close once all data is acknowledged."""
         link = self.link
         if self._full and link.waiting_bytes * 2 <= self.bufferSize:
             self._buffer_drained()
@@ -242,7 +245,10 @@ class UdpTransport(DatagramTransport):
 
 
 def is_newer(link: UdpLink, content: bytes) -> bool:
-    """Return whether a packet is newer than all received so far. Only such a packet may migrate the connection."""
+    """Return whether a packet is newer than all those received so far.
+
+    Only such a packet may change the client's address.
+    """
     return len(content) >= CONTENT.size and CONTENT.unpack_from(content)[0] > link.received.newest
 
 
