@@ -1,12 +1,12 @@
 """Outgoing TCP and UNIX connections for the uvloop reactor.
 
-Twisted's connectors keep the state, timeout and factory. An ``Attempt`` replaces Twisted's client transport until the
-socket is connected::
+Twisted's own connector classes still manage the connection state, the timeout and the factory. An ``Attempt`` takes the
+place of Twisted's client transport until the socket is connected::
 
     create socket, bind ─▶ (next iteration) resolve ─▶ connect ─▶ writable ─▶ hand over to uvloop ─▶ stream
          └──────────────────────────────────┴──────────┴──────────┴── error or timeout ─▶ connectionFailed
 
-A connecting socket is polled for writability once, and then belongs to uvloop's transport.
+The attempt waits until the socket becomes writable, and then hands the socket over to a uvloop transport.
 """
 # ruff: noqa: N802 - the names of methods and arguments are Twisted's
 
@@ -47,7 +47,10 @@ class Attempt:
         self._watched = False
 
     def prepare(self) -> None:
-        """Create and bind the socket, and continue (or report a bind error) in the next reactor iteration."""
+        """Create and bind the socket.
+
+        Connecting starts in the next reactor iteration, and a bind error is reported then.
+        """
         try:
             self.socket = self.make_socket()
         except OSError as error:
@@ -72,7 +75,7 @@ class Attempt:
         maybeDeferred(self.find_address).addCallback(self.connect).addErrback(self.failIfNotConnected)
 
     def connect(self, address: Any) -> None:
-        """Connect the socket; ends in ``_connected`` or ``failIfNotConnected``."""
+        """Start connecting the socket. The attempt ends with a call to ``_connected`` or ``failIfNotConnected``."""
         sock = self.socket
         if sock is None:
             return  # cancelled in the meantime
@@ -140,7 +143,10 @@ class TcpAttempt(Attempt):
         self._bind: Bind = connector.bindAddress
 
     def make_socket(self) -> socket.socket:
-        """Return a TCP socket of the host's family (IPv4 for a name), bound to the connector's ``bindAddress``."""
+        """Return a TCP socket that is bound to the connector's ``bindAddress``.
+
+        The socket has the address family of the host's IP address. For a host name, it uses IPv4.
+        """
         family = socket.AF_INET6 if isIPv6Address(self._host) else socket.AF_INET
         sock = socket.socket(family, socket.SOCK_STREAM)
         sock.setblocking(False)
@@ -153,7 +159,7 @@ class TcpAttempt(Attempt):
         return sock
 
     def find_address(self) -> Any:
-        """Find the host's address, with the reactor's resolver unless it is a literal.  Raises ``OSError``."""
+        """Return the host's address. A host name is looked up with the reactor's resolver. May raise ``OSError``."""
         if isIPAddress(self._host):
             return (self._host, self._port)
         if isIPv6Address(self._host):

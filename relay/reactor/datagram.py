@@ -1,7 +1,8 @@
 """Twisted's UDP ports, adapted to receive through uvloop.
 
 Twisted's port still creates and binds the socket, and sends on it. Instead of registering with the reactor, these
-classes give uvloop a duplicate descriptor, from which it delivers up to 32 datagrams per wake-up.
+classes give uvloop a duplicate of the socket's descriptor. uvloop reads up to 32 datagrams each time the socket becomes
+readable.
 """
 # ruff: noqa: N802, N815 - the names of methods and arguments are Twisted's
 
@@ -97,7 +98,7 @@ class NativeDatagrams:
         turn.speaker = None
 
     def refused(self) -> None:
-        """Report a refused connection to the protocol of a connected UDP port."""
+        """Call the protocol's ``connectionRefused``, but only if this UDP port is connected to one address."""
         if self._connectedAddr:
             self.protocol.connectionRefused()
 
@@ -147,7 +148,10 @@ class Receiver(asyncio.DatagramProtocol):
             self._port.refused()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Let the port finish closing later, because uvloop closes the descriptor only after this method returns."""
+        """Schedule the rest of the port's closing for the next reactor iteration.
+
+        The delay is needed because uvloop closes the descriptor only after this method returns.
+        """
         if self.when_closed is not None:
             self._turn.loop.call_soon(self.when_closed)
 

@@ -43,7 +43,7 @@ def internet_address(name: tuple[Any, ...]) -> IPv4Address | IPv6Address:
 
 
 def log_prefix_of(logger: object) -> str:
-    """Return the log prefix of a protocol or factory: its own, or the name of its class."""
+    """Return the log prefix of a protocol or factory. If it does not define one, return the name of its class."""
     if ILoggingContext.providedBy(logger):
         return str(logger.logPrefix())
     return logger.__class__.__name__

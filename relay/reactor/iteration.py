@@ -1,14 +1,15 @@
 """Runs callbacks and flushes writes once at the end of each reactor iteration.
 
-An iteration (a "turn" in the API) is the batch of socket and timer callbacks between two polls. Its writes and
-end-of-iteration callbacks are collected here::
+An iteration (a "turn" in the API) is the batch of socket and timer callbacks between two polls. This module collects
+the writes and end-of-iteration callbacks of each iteration. A stream is "dirty" if it has buffered writes::
 
     poll ─▶ read A ─▶ read B ─▶ timers ─▶ end of iteration: callbacks, then one send per dirty stream ─▶ poll
 
-This adds no waiting, because the end of the iteration runs before the loop sleeps, with no system call in between.
+Deferring this work adds no waiting time. It runs directly after the iteration's other callbacks, with no system call in
+between, and before the event loop sleeps.
 
-On one core of a 2.5 GHz Xeon, scheduling and calling an empty function costs 0.2 us, plus 1 us for the first in each
-iteration. ``callLater(0, …)`` costs 4 to 7 us.
+On one core of a 2.5 GHz Xeon, scheduling and calling an empty function costs 0.2 us, and the first call in each
+iteration costs 1 us more. ``callLater(0, …)`` costs 4 to 7 us.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 
@@ -61,8 +62,8 @@ class LoopIteration:
     """Collects the callbacks and unflushed streams of the current reactor iteration.
 
     Attributes:
-        dirty: The streams to flush. For speed they append themselves directly, and must then call ``schedule``
-            unless ``scheduled`` is set.
+        dirty: The streams to flush. For speed, a stream appends itself directly to this list. It must then call
+            ``schedule``, unless ``scheduled`` is already true.
         speaker: The transport whose protocol is currently running, or None. It provides the log prefix.
     """
 
@@ -151,8 +152,8 @@ class _AtTurnEnd:
 class IterationClock:
     """A reactor clock that runs zero-delay calls at the end of the current iteration.
 
-    Twisted's TLS protocol batches small writes with ``clock.callLater(0, …)``. With this clock it encrypts them in the
-    same iteration, without a timer.
+    Twisted's TLS protocol batches small writes with ``clock.callLater(0, …)``. With this clock, the batched writes are
+    encrypted in the same iteration, without a timer.
     """
 
     def __init__(self, turn: LoopIteration) -> None:
@@ -179,8 +180,8 @@ class IterationClock:
 class LazyLogContext(dict[str, object]):
     """A legacy log context whose "system" is the log prefix of the currently running transport.
 
-    Twisted's reactors push a context around every event, which costs 1.2 us. This one is pushed once, and looks up the
-    transport only when something is logged.
+    Twisted's reactors set up a new log context for every event, which costs 1.2 us. This context is set up only once,
+    and looks up the transport only when something is logged.
     """
 
     def __init__(self, turn: LoopIteration) -> None:
@@ -199,5 +200,5 @@ class LazyLogContext(dict[str, object]):
         return {"isError": 0, "system": self["system"]}
 
     def pushed(self) -> dict[type[ILogContext], LazyLogContext]:
-        """Return the frame for ``twisted.python.context.call``."""
+        """Return the context dictionary to pass to ``twisted.python.context.call``."""
         return {ILogContext: self}

@@ -1,15 +1,15 @@
 """Twisted's listening ports, adapted to accept through uvloop.
 
-Twisted's port still creates and binds the socket, takes a UNIX socket's lock file, logs and notifies the factory. In
-``startReading``, these classes give uvloop a duplicate of the descriptor. A port can therefore be paused and resumed,
-and keeps its own socket for ``getHost``.
+Twisted's port class still creates and binds the socket, acquires the lock file of a UNIX socket, writes the log
+messages and notifies the factory. In ``startReading``, these classes give uvloop a duplicate of the descriptor. Because
+the port keeps the original socket, it can be paused and resumed, and ``getHost`` still works.
 
-libuv accepts only one connection per poll. With thousands of busy connections an iteration takes milliseconds, which
-would throttle a wave of reconnects. When iterations are that slow, the port accepts extra connections itself, up to
-5000 per second.
+libuv accepts only one connection per poll. With thousands of busy connections, each reactor iteration takes
+milliseconds, so a burst of reconnecting clients would be accepted too slowly. When iterations are that slow, the port
+accepts extra connections itself, up to 5000 per second.
 
-Some libuv versions close a listener when ``accept`` runs out of memory or descriptors, and uvloop does not report it. A
-check every second detects this and listens again.
+Some libuv versions close a listener when ``accept`` runs out of memory or descriptors, and uvloop does not report it.
+The port checks for this once a second, and starts listening again if necessary.
 """
 # ruff: noqa: N802 - the names of methods and arguments are Twisted's
 
@@ -83,7 +83,7 @@ class NativePort:
         self._check = turn.loop.call_later(_CHECK_INTERVAL_S, self._check_server)
 
     def stopReading(self) -> None:
-        """Stop accepting. Clients queue in the kernel while the port's own socket stays open."""
+        """Stop accepting. The port's own socket stays open, so new clients wait in the kernel's backlog."""
         if self._check is not None:
             self._check.cancel()
             self._check = None
@@ -124,7 +124,10 @@ class NativePort:
                 stream.open(protocol)
 
     def accepted(self, stream: Stream) -> Protocol | None:
-        """Number a new connection and build its protocol. Return None to reject it."""
+        """Give a new connection its session number, and return its protocol.
+
+        Return None if the connection is rejected.
+        """
         if not self.connected:
             return None  # stopped meanwhile
         stream.sessionno = self.sessionno

@@ -1,6 +1,7 @@
 """Loads ``relay/reactor/_sending.c``, the optional C fast path for flushing streams.
 
-If the extension is missing, is of another version, or is disabled by ``RELAY_PURE``, uvloop sends everything.
+If the extension is missing, is of another version, or is disabled by ``RELAY_PURE``, all data is sent through uvloop's
+transports.
 """
 
 from __future__ import annotations

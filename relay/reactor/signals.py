@@ -1,7 +1,8 @@
 """Signal handling for the uvloop reactor, including reaping child processes.
 
-Twisted detects SIGCHLD through the interpreter's wake-up descriptor (``signal.set_wakeup_fd``), but uvloop takes that
-over while it runs. This module uses a Python handler instead, which uvloop runs as soon as the signal arrives.
+Twisted detects SIGCHLD through the interpreter's wake-up descriptor (``signal.set_wakeup_fd``), but uvloop replaces
+that descriptor with its own while it runs. This module uses a Python handler instead, which uvloop runs as soon as the
+signal arrives.
 """
 
 from __future__ import annotations

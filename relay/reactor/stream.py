@@ -5,14 +5,14 @@
     uvloop ──data_received──▶ Stream ──dataReceived──▶ protocol
     uvloop ◀──write (joined)── Stream ◀──write──────── protocol
 
-However a connection ends, the protocol's ``connectionLost`` is called from uvloop's ``connection_lost``, in a later
-reactor iteration and never from within a transport method::
+No matter how a connection ends, the protocol's ``connectionLost`` is called from uvloop's ``connection_lost``. That
+call happens in a later reactor iteration, and never from within a transport method::
 
     peer's FIN, abortConnection, an error of the application ──┐
     loseConnection ──drained──▶ close ─────────────────────────┴──▶ connection_lost ──▶ protocol.connectionLost
 
-The reason is the abort or application error that ended the connection, if any. Otherwise it is ``ConnectionDone``, or
-``ConnectionLost`` if uvloop reports an error.
+If an abort or an exception in the application ended the connection, it is passed to ``connectionLost`` as the reason.
+Otherwise the reason is ``ConnectionLost`` if uvloop reports an error, and ``ConnectionDone`` if it does not.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 
@@ -59,13 +59,14 @@ _LINGER_NONE = struct.pack("ii", 1, 0)  # close with a reset and drop what is no
 
 @implementer(IConsumer, IPushProducer, ISystemHandle, ILoggingContext)
 class Stream(CoalescedOutput):
-    """A Twisted transport for a connected socket of any family. Subclasses implement the address family.
+    """A Twisted transport for a connected socket of any family. Subclasses add what is specific to TCP or UNIX sockets.
 
     Public attributes have the same names as in Twisted's own transports, because programs read them.
 
     Attributes:
-        owner: The port that accepted the connection or the connector that made it, or None if it was adopted.
-        sessionno: The connection's number among those of its port.
+        owner: The port that accepted the connection, or the connector that made it. It is None for an existing socket
+            that was passed to ``adoptStreamConnection``.
+        sessionno: The sequence number that the port gave the connection when accepting it.
     """
 
     __slots__ = (
@@ -103,7 +104,10 @@ class Stream(CoalescedOutput):
             self._ready()
 
     def data_received(self, data: bytes) -> None:
-        """Deliver ``data`` to the protocol, ``READ_BYTES`` per iteration. An exception closes the connection."""
+        """Deliver ``data`` to the protocol, at most ``READ_BYTES`` per reactor iteration.
+
+        If the protocol raises an exception, the connection is closed.
+        """
         if len(data) >= READ_BYTES and self._held is None:
             self.uv.pause_reading()
             self._held = ReadBacklog(self, data)
@@ -347,7 +351,10 @@ class Stream(CoalescedOutput):
         return handle
 
     def getHandle(self) -> Any:
-        """Return the socket, for its options and addresses.  It must not be read from, written to or kept."""
+        """Return the socket, so that the caller can access its options and addresses.
+
+        The caller must not read from the socket, write to it or keep a reference to it.
+        """
         return self.socket
 
     def fileno(self) -> int:
@@ -361,7 +368,7 @@ class Stream(CoalescedOutput):
 
     @property
     def logstr(self) -> str:
-        """The log prefix: protocol and number."""
+        """The log prefix, which consists of the protocol's name and ``sessionno``."""
         return f"{log_prefix_of(self.protocol)},{self.sessionno}"
 
 
@@ -405,7 +412,10 @@ class ReadBacklog:
 
 
 class NativeProtocolProxy(asyncio.BaseProtocol):
-    """Stands in for a stream as uvloop's protocol. By default, it forwards uvloop's callbacks to the stream."""
+    """An asyncio protocol that receives uvloop's callbacks in place of a ``Stream``.
+
+    By default, it forwards the callbacks to the stream.
+    """
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -451,7 +461,10 @@ class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
                 self._step_aside()
 
     def release(self) -> None:
-        """If the stream is reading, restore it as uvloop's protocol and deliver the buffered data."""
+        """Make the stream uvloop's protocol again and deliver the buffered data.
+
+        Do nothing if reading is still paused.
+        """
         stream = self._stream
         if stream._held is not self or not stream.reading:
             return
@@ -485,7 +498,7 @@ class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
 
 
 class PendingTransport(asyncio.Transport):
-    """A placeholder for uvloop's transport during the one reactor iteration in which a socket is handed over."""
+    """A placeholder for uvloop's transport, used during the reactor iteration in which a socket is handed to uvloop."""
 
     def __init__(self, sock: socket.socket | None) -> None:
         super().__init__({"socket": sock})
@@ -503,11 +516,11 @@ class PendingTransport(asyncio.Transport):
         return sock if name == "socket" else default
 
     def is_closing(self) -> bool:
-        """Return whether the connection is to be closed as soon as uvloop has it."""
+        """Return whether ``abort`` has been called."""
         return self._closing
 
     def abort(self) -> None:
-        """Close the connection as soon as uvloop has it."""
+        """Arrange for the connection to be closed as soon as uvloop has taken over the socket."""
         self._closing = True
 
     def pause_reading(self) -> None:

@@ -1,4 +1,4 @@
-"""TCP streams: addresses and socket options on top of the common stream."""
+"""TCP connections for the uvloop reactor. These classes add addresses and socket options to ``Stream``."""
 # ruff: noqa: N803, N815 - the names of methods and arguments are Twisted's
 
 from __future__ import annotations
@@ -67,18 +67,18 @@ class TcpStream(Stream):
 
 
 class TcpServer(TcpStream):
-    """An accepted connection, or an adopted one."""
+    """A connection that a port accepted, or that was passed to ``adoptStreamConnection``."""
 
     __slots__ = ()
 
     @property
     def server(self) -> Any:
-        """The port that accepted the connection, or None when it was adopted."""
+        """The port that accepted the connection, or None if it came from ``adoptStreamConnection``."""
         return self.owner
 
     @property
     def logstr(self) -> str:
-        """The log prefix: protocol, number, and the peer's host."""
+        """The log prefix, which consists of the protocol's name, ``sessionno`` and the peer's host."""
         return f"{log_prefix_of(self.protocol)},{self.sessionno},{self.getPeer().host}"
 
     def __repr__(self) -> str:
@@ -95,12 +95,12 @@ class ClientSide(Stream):
 
     @property
     def connector(self) -> Any:
-        """The connector that made the connection; None after it was lost."""
+        """The connector that made the connection, or None after the connection is lost."""
         return self.owner
 
     @property
     def logstr(self) -> str:
-        """The log prefix: protocol and role."""
+        """The log prefix, which consists of the protocol's name and the word "client"."""
         return f"{log_prefix_of(self.protocol)},client"
 
     def connectionLost(self, reason: Failure) -> None:

@@ -2,8 +2,8 @@
 
 After ``startTLS``, the application's writes must go through the TLS protocol, while the TLS protocol's writes must go
 straight to the socket. Checking for this on every write would slow down plain streams. Instead, the stream's class is
-swapped for a subclass that overrides the five methods concerned. The TLS protocol gets a ``TlsBypass``, which calls the
-original methods.
+swapped for a subclass that overrides the methods for writing, closing and registering producers. The TLS protocol's own
+transport is a ``TlsBypass``, which calls the original methods.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 
@@ -70,7 +70,7 @@ class TlsMixin:
             self.protocol.writeSequence(iovec)
 
     def loseConnection(self, _connDone: object = None) -> None:
-        """Close TLS, then the connection, once everything is sent."""
+        """Send the buffered data, shut TLS down and close the connection."""
         if self.protocol is not None and not self.disconnecting:
             self.protocol.loseConnection()
 
@@ -87,7 +87,7 @@ class TlsMixin:
             self.protocol.unregisterProducer()
 
     def getHandle(self) -> Any:
-        """Return the TLS connection; None when the connection is lost."""
+        """Return the TLS connection object, or None after the connection is lost."""
         return None if self.protocol is None else self.protocol.getHandle()
 
     def getPeerCertificate(self) -> Any:

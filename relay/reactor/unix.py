@@ -1,13 +1,13 @@
 """UNIX stream transports, including file descriptor passing (``IUNIXTransport``).
 
-uvloop cannot send descriptors, and reads with ``read(2)``, which discards them. Descriptors are therefore sent directly
-on the socket while uvloop has nothing to write.
+uvloop cannot send descriptors, and reads with ``read(2)``, which discards them. This module therefore sends descriptors
+directly on the socket, at a moment when uvloop has no buffered output.
 
-To receive them, each read for an ``IFileDescriptorReceiver`` is preceded by ``recvmsg`` with MSG_PEEK. Linux duplicates
-the descriptors for the peek and stops at the message that carries them. The following read is limited to the peeked
-bytes, so it cannot skip another descriptor. This works only on Linux.
+If the protocol provides ``IFileDescriptorReceiver``, each read is preceded by a call of ``recvmsg`` with MSG_PEEK.
+Linux returns duplicates of any pending descriptors, and ends the peek at the message that carries them. The read that
+follows is limited to the bytes that were peeked, so it cannot discard a later descriptor. This works only on Linux.
 
-The kernel silently closes descriptors that arrive for other protocols.
+If the protocol does not provide that interface, the kernel silently closes any descriptors that arrive.
 """
 # ruff: noqa: N803 - the names of methods and arguments are Twisted's
 
@@ -169,13 +169,13 @@ class UnixStream(Stream):
 
 
 class UnixServer(UnixStream):
-    """An accepted connection, or an adopted one."""
+    """A connection that a port accepted, or that was passed to ``adoptStreamConnection``."""
 
     __slots__ = ()
 
     @property
     def logstr(self) -> str:
-        """The log prefix: protocol, number, and the path."""
+        """The log prefix, which consists of the protocol's name, ``sessionno`` and the socket's path."""
         return f"{log_prefix_of(self.protocol)},{self.sessionno},{_text(self.getHost())}"
 
     def __repr__(self) -> str:
@@ -202,7 +202,7 @@ class UnixClient(ClientSide, UnixStream):
 class DescriptorReader(NativeProtocolProxy, asyncio.BufferedProtocol):
     """Peeks for incoming file descriptors before each read.
 
-    It permanently takes the stream's place as uvloop's protocol.
+    For the rest of the connection, uvloop calls this object instead of the stream.
     """
 
     def __init__(self, stream: Stream) -> None:

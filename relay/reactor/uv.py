@@ -1,9 +1,10 @@
 """A Twisted reactor that extends the asyncio reactor to use uvloop's native transports.
 
-The implementation is divided as follows::
+A "native" transport is one whose socket uvloop reads and writes itself. This table shows which module implements each
+part of the reactor::
 
     listenTCP, listenSSL, listenUNIX, adoptStreamPort      port.py        uvloop accepts
-    connectTCP, connectSSL, connectUNIX                    connector.py   a descriptor, then a stream
+    connectTCP, connectSSL, connectUNIX                    connector.py   connects, then hands over to uvloop
     their connections, and adoptStreamConnection           stream.py      uvloop reads and writes
     listenUDP, listenMulticast, adoptDatagramPort          datagram.py    uvloop receives
     end-of-iteration callbacks, write coalescing           iteration.py, writer.py
@@ -130,7 +131,7 @@ class UvReactor(AsyncioSelectorReactor):
         timeout: float = 30.0,
         bindAddress: Bind = None,
     ) -> IConnector:
-        """Connect to a TCP port and start TLS, within ``timeout`` seconds for the connection."""
+        """Connect to a TCP port and start TLS. ``timeout`` applies only to establishing the TCP connection."""
         over_tls: Any = TLSMemoryBIOFactory(contextFactory, True, factory, clock=IterationClock(self.turn))
         return self.connectTCP(host, port, over_tls, timeout, bindAddress)
 
@@ -240,14 +241,14 @@ class UvReactor(AsyncioSelectorReactor):
     # IReactorFDSet
 
     def addReader(self, reader: IReadDescriptor) -> None:
-        """Watch ``reader``; a native transport is resumed."""
+        """Watch ``reader`` for input. If it is a native transport, resume its reading instead."""
         if isinstance(reader, Native):
             reader.startReading()
         else:
             super().addReader(reader)
 
     def removeReader(self, reader: IReadDescriptor) -> None:
-        """Stop watching ``reader``; a native transport is paused."""
+        """Stop watching ``reader``. If it is a native transport, pause its reading instead."""
         if isinstance(reader, Native):
             reader.stopReading()
         else:
@@ -294,7 +295,7 @@ class UvReactor(AsyncioSelectorReactor):
     monotonic = staticmethod(time.monotonic)  # for measuring intervals, at a third of the cost
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: object, **kw: object) -> DelayedCall:
-        """Call ``callable`` after ``delay`` seconds, to the next millisecond."""
+        """Call ``callable`` after ``delay`` seconds. The timer has a resolution of one millisecond."""
         call = ReactorBase.callLater(self, delay, callable, *args, **kw)
         if call.time < self._wake_at:
             self._wake(call.time)
@@ -332,7 +333,10 @@ class UvReactor(AsyncioSelectorReactor):
     def callFromThread(  # type: ignore[override]  # the base classes disagree on the first name
         self, callable: Callable[..., Any], *args: object, **kwargs: object
     ) -> None:
-        """Call ``callable`` in the reactor's thread as soon as possible; may be called from threads and signals."""
+        """Call ``callable`` in the reactor's thread as soon as possible.
+
+        This is safe in any thread or signal handler.
+        """
         loop = self.turn.loop
         if threadable.isInIOThread():
             # Defer twice, so that a call that reschedules itself cannot starve other work.
@@ -364,7 +368,10 @@ def _log_loop_error(loop: asyncio.AbstractEventLoop, details: dict[str, Any]) ->
 
 
 def install(loop: asyncio.AbstractEventLoop | None = None) -> None:
-    """Install this reactor, and make its loop asyncio's current one. Raises if a reactor is already installed."""
+    """Install this reactor, and make its event loop the current asyncio loop.
+
+    Raises an exception if a reactor is already installed.
+    """
     reactor = UvReactor(loop)
     asyncio.set_event_loop(reactor.turn.loop)
     installReactor(reactor)

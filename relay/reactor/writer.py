@@ -1,6 +1,6 @@
 """Buffers a stream's writes and sends them together at the end of each reactor iteration.
 
-The write side has these states::
+A stream is "dirty" while it has buffered writes, and "blocked" while the kernel's send buffer is full::
 
     empty ──write──▶ dirty ──end of iteration, or 64 KiB──▶ sent ──kernel took all──▶ empty
                                                              └──kernel full──▶ blocked ──drained──▶ empty or dirty
@@ -8,8 +8,11 @@ The write side has these states::
 As in Twisted, a streaming producer is paused while more than ``bufferSize`` bytes are buffered. With a ``bufferSize``
 of 0, it is paused exactly while the stream is blocked.
 
-While blocked, writes accumulate here until uvloop reports that its own buffer is empty (its watermarks are zero).
-Resuming a producer, half-closing and closing all wait until the output has drained. They never happen inside ``write``.
+While a stream is blocked, its writes accumulate in this module's buffer until uvloop calls ``resume_writing``. uvloop's
+high-water and low-water marks are set to zero, so it makes that call only when its own buffer is empty.
+
+A producer is resumed, and a connection is closed or half-closed, only after the output has drained. None of this ever
+happens inside ``write``.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ _NOTHING: list[bytes] = []  # shared by all streams with nothing to send; never 
 class CoalescedOutput(asyncio.Protocol):
     """Coalesces a stream's writes into one send per reactor iteration.
 
-    Subclasses implement ``_drained``, which is called when the output has drained if ``_on_drain`` is set.
+    Subclasses implement ``_drained``, and set ``_on_drain`` to have it called once all output has been sent.
     """
 
     #: Signals to protocols that they need not batch small writes themselves.
