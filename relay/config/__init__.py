@@ -1,14 +1,14 @@
 """The configuration, as frozen and validated structs that define every default and limit.
 
-``node`` has ``Config``, the root. Most sections have a module of the same name, and ``types`` has the value types that
-they share. ``loader`` builds a ``Config`` from a file and the environment, and ``imports`` converts the files of other
-servers.
+The module ``node`` defines ``Config``, the root of the configuration. Most sections are defined in a module of the same
+name, and ``types`` defines the value types that they share. ``loader`` builds a ``Config`` from a file and the
+environment, and ``imports`` converts the files of other servers.
 
-Checks across settings are in ``relay.node.checks.config``. ``docs/reference/configuration.md`` and the JSON Schema are
-generated from the structs.
+The checks that involve more than one setting are in ``relay.node.checks.config``. ``docs/reference/configuration.md``
+and the JSON Schema are generated from the structs.
 
-The modules of this package do not use ``from __future__ import annotations``. msgspec would compile and evaluate each
-setting's annotation several times, which adds a tenth to a node's start-up time.
+The modules of this package do not use ``from __future__ import annotations``. With that import, msgspec would compile
+and evaluate each setting's annotation several times, and a node would take 10% longer to start.
 """
 
 from relay.config.api import Api

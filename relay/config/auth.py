@@ -86,7 +86,7 @@ class ListenerAnonymous(Section, frozen=True, kw_only=True):
     ] = None
 
     def applied_to(self, node: Anonymous) -> Anonymous:
-        """Return the listener's effective settings, taking those that it omits from ``node``."""
+        """Return the listener's effective settings. Any setting that the listener omits is taken from ``node``."""
         return Anonymous(
             enabled=self.access != "off",
             names=node.names if self.names is None else self.names,
@@ -194,8 +194,9 @@ class Jwt(Section, frozen=True, kw_only=True):
 class CallOut(Section, frozen=True, kw_only=True):
     """An auth webhook: a URL that decides who may log in.
 
-    relay posts the client's hello to it as JSON. It responds with 401 or 403 to reject the client, or with 200 and
-    `{user, realm?, device?, permissions?, subscriptions?, expires_in_s?, token_id?}` to accept it.
+    relay posts the client's handshake request (hello) to the URL as JSON. The webhook responds with 401 or 403 to
+    reject the client, or with 200 and `{user, realm?, device?, permissions?, subscriptions?, expires_in_s?, token_id?}`
+    to accept it.
     """
 
     name: Annotated[Name, Meta(description="name in logs and metrics, and for `auth.order`")] = "http"

@@ -9,7 +9,7 @@ from relay.config.cluster import ClusterMessages
 from relay.config.types import Count, Name, Percent, Positive, PositiveSeconds, Secret, Section, Text
 
 Word = Annotated[str, Meta(pattern="^[A-Za-z0-9][A-Za-z0-9_-]{0,47}$")]
-"""A string that all supported brokers accept as part of a name."""
+"""A string that is valid as part of a topic or queue name in every supported broker."""
 
 
 class BrokerTls(Section, frozen=True, kw_only=True):
@@ -75,7 +75,8 @@ class Route(Section, frozen=True, kw_only=True):
 class Source(Route, frozen=True, kw_only=True):
     """Forwards messages from the broker into relay.
 
-    Set one of `channel`, `queue` and `user`, which are templates. See docs/integrations/brokers.md.
+    Set exactly one of `channel`, `queue` and `user`. Its value is a template for the destination's name. See
+    docs/integrations/brokers.md.
     """
 
     topic: Annotated[Text, Meta(description="topic, subject or queue in the broker, with the broker's wildcards")]

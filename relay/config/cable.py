@@ -23,7 +23,10 @@ class CableKind(Section, frozen=True, kw_only=True):
 
 
 class CableCopy(Section, frozen=True, kw_only=True):
-    """Publishes a copy of each client message of one kind, for example for a bridge that writes it to Kafka."""
+    """Publishes a copy of every client message of one kind to a channel.
+
+    A bridge can then write the copies to Kafka.
+    """
 
     kind: Annotated[int, Meta(ge=0, le=255, description="number of the message kind")]
     channel: Annotated[Name, Meta(description="channel for the copies; senders need permission to publish there")]

@@ -8,7 +8,7 @@ from relay.cluster.kv.commands import Limits
 from relay.config.types import WHOLE_MAX, Count, Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
 
 MEMBERS: Final = range(900_000_000_000, 1_000_000_000_000)
-"""The range from which non-voting members pick their node ids."""
+"""The range from which non-voting members choose their node IDs."""
 
 _LIMITS = Limits()
 
@@ -16,7 +16,8 @@ _LIMITS = Limits()
 class ClusterKeys(Section, frozen=True, kw_only=True):
     """Limits for the cluster's key-value store, leases, elections and client sessions. See `docs/guides/key-value.md`.
 
-    The last five settings apply to each node. For the others, the leader's values apply to the whole cluster.
+    `writes_max`, `write_timeout_s`, `watches_max`, `election_ttl_s` and `candidacies_max` apply to each node
+    separately. For all other settings, the value configured on the leader applies to the whole cluster.
     """
 
     keys_max: Annotated[Positive, Meta(description="number of keys")] = _LIMITS.keys_max

@@ -53,7 +53,7 @@ class Turn(Section, frozen=True, kw_only=True):
 
 
 class Direct(Section, frozen=True, kw_only=True):
-    """Peer-to-peer connections between clients, which bypass the node. They require the `direct` permission."""
+    """Peer-to-peer connections between clients, which bypass the node. Clients need the `direct` permission."""
 
     ice_servers: Annotated[
         tuple[Text, ...], Meta(description="additional STUN servers for clients, as `stun:HOST:PORT`")

@@ -31,7 +31,7 @@ class DueRoute(Section, frozen=True, kw_only=True):
 
 
 class DueEncryptor(Section, frozen=True, kw_only=True):
-    """Encrypts payloads as due's `crypto/rsa` and `crypto/ecc` do."""
+    """Encrypts payloads in the same way as the due framework's packages `crypto/rsa` and `crypto/ecc`."""
 
     kind: Annotated[Literal["rsa", "ecc"], Meta(description="the encryptor that the clients use")]
     private_key: Annotated[Secret, Meta(description="PEM key that decrypts the payloads of clients")]
@@ -53,8 +53,10 @@ class DueEncryptor(Section, frozen=True, kw_only=True):
 
 
 class Due(Section, frozen=True, kw_only=True):
-    """Options for due clients. Clients must use the same settings, as nothing is negotiated. See
-    docs/integrations/due.md."""
+    """Options for clients of the "due" game server framework.
+
+    Nothing is negotiated, so clients must use the same settings as the listener. See docs/integrations/due.md.
+    """
 
     byte_order: Annotated[
         Literal["big", "little"], Meta(description="byte order of a frame's size, route and seq")
@@ -78,7 +80,8 @@ class Due(Section, frozen=True, kw_only=True):
 
 
 class DuePeer(Section, frozen=True, kw_only=True):
-    """A due node or gate that is configured statically instead of being found in a registry."""
+    """A node or gate (gateway) of a due cluster whose address is configured here instead of being found in a registry.
+    """
 
     id: Annotated[Name, Meta(description="the peer's instance id")]
     address: Annotated[Text, Meta(description="`HOST:PORT` on which the peer accepts links")]
@@ -90,7 +93,7 @@ class DuePeer(Section, frozen=True, kw_only=True):
 
 
 class DueLocator(Section, frozen=True, kw_only=True):
-    """The Redis server or cluster in which due records each user's gate and nodes."""
+    """The Redis server or cluster in which the due framework records the gate and nodes that serve each user."""
 
     address: Annotated[Text, Meta(description="`HOST:PORT`")] = "127.0.0.1:6379"
     seeds: Annotated[
@@ -107,7 +110,7 @@ class DueLocator(Section, frozen=True, kw_only=True):
 
 
 class DueCluster(Section, frozen=True, kw_only=True):
-    """Runs relay as a gate or a node in a due cluster. See docs/integrations/due.md."""
+    """Runs relay as a gate (gateway) or a node (back-end server) in a due cluster. See docs/integrations/due.md."""
 
     role: Annotated[
         Literal["gate", "node"],

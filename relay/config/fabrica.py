@@ -11,7 +11,7 @@ Module = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 
 
 class FabricaModule(Section, frozen=True, kw_only=True):
-    """Sets the object type of a module whose objects are not players."""
+    """Sets the object type for one Fabrica module. It is needed for modules whose objects are not players."""
 
     mod: Annotated[Module, Meta(description="module number")]
     type: Annotated[

@@ -1,4 +1,4 @@
-"""Settings for channel history: retention for each channel rule, and the node's recovery limits."""
+"""Settings for channel history: how long publications are stored, and limits on replaying them to clients."""
 
 from typing import Annotated, Literal
 
@@ -8,7 +8,7 @@ from relay.config.types import Count, Positive, Seconds, Section
 
 
 class ChannelHistory(Section, frozen=True, kw_only=True):
-    """Retention of a channel's publications. When any limit is exceeded, the oldest are deleted first."""
+    """Retention of a channel's publications. When any limit is exceeded, the oldest publications are deleted."""
 
     kind: Annotated[
         Literal["memory", "durable", "redis"],

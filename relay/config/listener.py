@@ -25,11 +25,11 @@ PROTOCOLS: Final = (
     "admin", "cable", "centrifuge", "due", "fabrica", "grpc", "http", "janus", "majula", "majula-signaling", "mqtt",
     "proxy", "relay", "teleport", "wamp", "websocket",
 )  # fmt: skip
-"""The built-in protocols, for the JSON Schema. A test checks that ``relay.dialects.registry`` has the same ones."""
+"""The names of the built-in protocols, for the JSON Schema. A test compares them with ``relay.dialects.registry``."""
 EXTERNAL: Final = "external"
 """The address of a listener whose port is opened by the application that embeds the node."""
 Spoken = Annotated[str, Meta(extra_json_schema={"enum": list(PROTOCOLS)})]
-"""A protocol name. The loader validates it against the dialect registry, to which plugins may add."""
+"""A protocol name. The loader checks it against ``relay.dialects.registry``, which plugins can extend."""
 
 
 class Secure(Section, frozen=True, kw_only=True):

@@ -12,7 +12,7 @@ Facility = Literal["user", "daemon", "local0", "local1", "local2", "local3", "lo
 
 
 class LogDestination(Section, frozen=True, kw_only=True):
-    """The settings that all destinations have."""
+    """The settings that are common to all log destinations."""
 
     service: Annotated[Name, Meta(description="name of this program in the records")] = "relay"
     ca: Annotated[str, Meta(description="PEM file with the trusted CA certificates; empty: the system's")] = ""

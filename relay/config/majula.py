@@ -14,7 +14,7 @@ ALL = ("**",)
 
 
 class MajulaTarget(Section, frozen=True, kw_only=True):
-    """A service that linked nodes may reach through relay."""
+    """A service that Majula nodes linked to relay may connect to."""
 
     address: Annotated[
         Text, Meta(description="`HOST:PORT`, exactly as the nodes ask for it, or `tunnel:NAME` for a client's tunnel")
@@ -23,7 +23,7 @@ class MajulaTarget(Section, frozen=True, kw_only=True):
 
 
 class MajulaForward(Section, frozen=True, kw_only=True):
-    """A local port that is forwarded to a service behind a linked node."""
+    """A local port that is forwarded to a service that a linked Majula node can reach."""
 
     listen: Annotated[Text, Meta(description="`HOST:PORT`; everybody who reaches it may connect")]
     node: Annotated[NodeId, Meta(description="the node that connects to the service")]
@@ -32,7 +32,7 @@ class MajulaForward(Section, frozen=True, kw_only=True):
 
 
 class MajulaFiles(Section, frozen=True, kw_only=True):
-    """The directory from which linked nodes may download files."""
+    """The directory from which linked Majula nodes may download files."""
 
     folder: Annotated[Text, Meta(description="path of the directory; subdirectories are not accessible")]
     write: Annotated[bool, Meta(description="also allow linked nodes to upload new files")] = False

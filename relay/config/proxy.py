@@ -15,7 +15,8 @@ WEIGHT_MAX = 256
 class Route(Section, frozen=True, kw_only=True):
     """Sends matching requests to a pool.
 
-    If several routes match, the highest `priority` wins, then the most specific host, then the longest path.
+    If several routes match, the one with the highest `priority` is used. Ties are broken by the most specific host, and
+    then by the longest path.
     """
 
     host: Annotated[str, Meta(description="`example.org`; `*.example.org` for all names below it; empty: all")] = ""
@@ -51,7 +52,7 @@ class Backend(Section, frozen=True, kw_only=True):
 
 
 class Health(Section, frozen=True, kw_only=True):
-    """Active health checks. relay polls each backend, and a status from 200 to 399 passes."""
+    """Active health checks. relay polls each backend, and treats a status from 200 to 399 as healthy."""
 
     path: Annotated[str, Meta(pattern=r"^/[!-~]*\Z", description="path to request with GET")] = "/"
     host: Annotated[str, Meta(pattern=r"^[!-~]*\Z", description="Host header of the request; empty: `localhost`")] = ""

@@ -26,7 +26,7 @@ _BYTES: Final = {"b": Fraction(1)} | {
 
 
 def quantity(name: str, text: str) -> int | float | None:
-    """Return ``text`` as a number in the unit of the setting ``name``, or None if it is not one or is ambiguous."""
+    """Parse ``text`` as a number in the unit of the setting ``name``. Return None if it is invalid or ambiguous."""
     units = _units(name)
     is_duration = units in (_SECONDS, _MILLISECONDS)
     text = " ".join(text.split())

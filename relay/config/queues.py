@@ -10,7 +10,7 @@ from relay.config.types import Count, Name, Positive, PositiveSeconds, Seconds, 
 class QueueRule(Section, frozen=True, kw_only=True):
     """Options for the queues that match a pattern. The first matching rule applies.
 
-    User inboxes are named `$inbox` here, and only match patterns that start with `$`.
+    In these rules, users' inboxes have the name `$inbox`. Only a pattern that starts with `$` can match it.
     """
 
     pattern: Annotated[Name, Meta(description="name or pattern of queues")]
@@ -73,7 +73,10 @@ class QueueRule(Section, frozen=True, kw_only=True):
 
 
 class PushRule(Section, frozen=True, kw_only=True):
-    """Options for pushes to users, by message name. The first matching rule applies; a push's `level` overrides it."""
+    """Options for direct messages (pushes) to users, selected by message name.
+
+    The first matching rule applies. A push that sets its own `level` overrides the rule.
+    """
 
     pattern: Annotated[Name, Meta(description="name or pattern of pushes")]
     inbox: Annotated[

@@ -8,7 +8,9 @@ from relay.config.types import Name, Seconds, Section, Text
 
 
 class Schedule(Section, frozen=True, kw_only=True):
-    """A recurring job, which enqueues one message at each scheduled time. A restart does not repeat it.
+    """A recurring job, which enqueues one message at each scheduled time.
+
+    Restarting the node does not enqueue that message again.
 
     `cron` has the five fields of crontab(5): minute, hour, day of month, month and day of week. An optional leading
     sixth field gives seconds. You can also use `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`.

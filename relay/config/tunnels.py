@@ -18,7 +18,7 @@ def port_range(ports: int | str) -> range:
 
 
 class Quota(Section, frozen=True, kw_only=True):
-    """Limits on all of one user's tunnels together."""
+    """Limits on the combined usage of all the tunnels of one user."""
 
     ports: Annotated[tuple[Ports, ...], Meta(description="ports for TCP and UDP: `2222`, `20000-20999`")] = (
         "20000-20999",

@@ -43,4 +43,4 @@ class Sent(NamedTuple):
 
     text: str
     format: Literal["yaml", "toml"]
-    """Use ``yaml`` for JSON as well."""
+    """The syntax of ``text``. JSON is parsed as ``yaml``."""

@@ -15,8 +15,8 @@ OCCURRENCES: Final[tuple[OccurrenceName, ...]] = get_args(OccurrenceName)
 class Webhook(Section, frozen=True, kw_only=True):
     """A URL to which relay posts session, user and channel membership events.
 
-    Pending events are stored and delivered at least once, in order for each channel. docs/guides/webhooks.md explains
-    how to verify the signature.
+    Events are stored until they have been delivered. Each is delivered at least once, and the events of one channel
+    arrive in order. docs/guides/webhooks.md explains how to verify the signature.
     """
 
     name: Annotated[Name, Meta(description="unique name, in logs and metrics; waiting events are stored under it")]

@@ -1,7 +1,8 @@
 """Converts Cable's ``config.yaml`` to a relay configuration.
 
-There are two formats: the one that Cable's code reads, and an earlier one that its README still shows. The earlier one
-has no ``messageRoute``, no ``auth``, a single ``redis.address``, four Kafka topics and no ``enabled`` switches.
+Two formats are supported: the current format, which Cable's code reads, and an earlier format that Cable's README still
+shows. The earlier format has a single ``redis.address`` and four Kafka topics. It lacks ``messageRoute``, ``auth`` and
+the ``enabled`` switches.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ SECRET_BYTES_MIN: Final = 32
 KIND_MAX: Final = 63
 NOBODY: Final = {"anonymous": {"enabled": False}}
 USER_KIND, GROUP_KIND = 1, 2
-"""The kinds of message that the README's format exchanges with Kafka."""
+"""The two kinds of message that are exchanged with Kafka in the earlier configuration format."""
 LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "error": "error", "fatal": "error"}
 
 
@@ -137,7 +138,10 @@ def _permit(destinations: set[str], copies: list[Json]) -> Json:
 
 
 def _access(method: str, secret: str, permit: Json) -> tuple[Json, Json]:
-    """Return the settings for a client listener, and for its ``cable`` section, if users have no passwords."""
+    """Return the authentication settings for a client listener, and those for its ``cable`` section.
+
+    Both are empty unless ``method`` accepts every client or uses one shared password.
+    """
     anybody = {"anonymous": {"access": "public", "names": True, "permissions": permit}}
     if method == "pass":
         return anybody, {"passwords": False}

@@ -1,9 +1,13 @@
 """Converts the configuration of Centrifugo 5 or 6 to a relay configuration.
 
-Settings are looked up by their names in version 6, and ``V5_NAMES`` gives the older ones. The listeners accept only
-Centrifuge clients, but permissions apply to every protocol that is enabled later, so nothing is granted that would be
-safe only for these clients. A setting that is neither converted nor known to be unrelated to access closes the
-listeners.
+Settings are looked up by their names in version 6, and ``V5_NAMES`` translates those names to version 5.
+
+The result must never allow more than the original did. The generated listeners accept only Centrifuge clients, but an
+operator may enable other protocols later, and relay's permissions apply to all protocols. A permission is therefore
+granted only if it is safe with every protocol.
+
+A setting that cannot be converted might restrict access. Unless it is listed in ``UNRELATED_TO_ACCESS``, the generated
+listeners deny all clients.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ V5_NAMES: Final = (
     ("channel.without_namespace.", ""), ("channel.namespaces", "namespaces"), ("channel.", "channel_"),
     ("websocket.disabled", "websocket_disable"), ("websocket.", "websocket_"),
 )  # fmt: skip
-"""Pairs of a prefix in version 6 and its replacement in version 5. The first match applies."""
+"""Pairs of name prefixes: a prefix in version 6, and the equivalent in version 5. The first matching pair applies."""
 SYNTAX: Final = {"private_prefix": "$", "namespace_boundary": ":", "user_boundary": "#", "user_separator": ","}
 LIMITS: Final = (
     ("client.channel_limit", "subscriptions_max", 128), ("client.connection_limit", "connections_max", 0),
@@ -44,7 +48,7 @@ UNRELATED_TO_ACCESS: Final = re.compile(
     r"|(.*[._])?(history_meta_ttl|force_positioning|allow_positioning|force_push_join_leave|force_recovery_mode"
     r"|delta_publish|allow_tags_filter)"
 )
-"""Matches the settings, in either version, that do not restrict clients or that relay is stricter without."""
+"""Matches the settings, in version 5 or 6, that can be ignored without giving clients more access."""
 
 
 def convert(path: str) -> tuple[Json, list[str]]:
@@ -113,7 +117,7 @@ class _Importer:
         return self._old.take(self._key(key), default)
 
     def _is_set(self, *keys: str) -> bool:
-        """Consume the settings, and return whether any of them is true or has text."""
+        """Mark the settings as converted, and return whether any of them is true or a non-empty string."""
         values = [self._take(each, "").lower() for each in keys]
         return any(each not in ("", "false", "0") for each in values)
 
@@ -123,7 +127,7 @@ class _Importer:
     # --- namespaces -------------------------------------------------------------------------------------------------
 
     def _namespace(self, key: str, pattern: str) -> Json:
-        """Grant what the namespace at ``key`` allows, and return its channel rule."""
+        """Add the permissions that the Centrifugo namespace at ``key`` grants, and return a channel rule for it."""
         allowed = {
             (action, who): self._take(f"{key}.allow_{action}_for_{who}", False) or self._insecure
             for action in ("subscribe", "publish", "presence", "history")
@@ -143,7 +147,10 @@ class _Importer:
             self._centrifuge.setdefault("delta", []).append(pattern)
 
         def every_subscriber_may(action: str) -> bool:
-            """In relay, presence and history are either open to all of a channel's subscribers or off."""
+            """Return whether Centrifugo allows ``action`` for every subscriber in this namespace.
+
+            relay can enable presence or history only for all of a channel's subscribers at once.
+            """
             guests = self._anonymous and pattern in self._of_guests.get("subscribe", ())
             users = allowed[action, "client"] or allowed[action, "subscriber"]
             return bool(users and (allowed[action, "anonymous"] or not guests))
@@ -156,7 +163,10 @@ class _Importer:
         return rule | self._history(key, every_subscriber_may("history"))
 
     def _withheld(self, key: str, pattern: str, wanted: set[str]) -> set[str]:
-        """Return the actions that cannot be granted safely in a namespace, and add notes for those in ``wanted``."""
+        """Return the actions that relay cannot safely allow in a namespace.
+
+        ``wanted`` holds the actions that Centrifugo allows there. A note is added for each of them that is withheld.
+        """
 
         def has_proxy(kind: str) -> bool:
             names = [f"{kind}_proxy_enabled"] if self._v6 else [f"proxy_{kind}", f"{kind}_proxy_name"]

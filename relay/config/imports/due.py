@@ -1,4 +1,4 @@
-"""Converts the ``etc.toml`` of a gate (gateway) of the "due" game server framework to a relay configuration."""
+"""Converts a gateway's ``etc.toml`` from the "due" game server framework to a relay configuration."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PACKET: Final = {
 
 
 def imported(old: ForeignConfig) -> Json:
-    """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for a due gate."""
+    """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for a due gateway."""
     packet = {name: old.take(f"packet.{key}", default) for key, (name, default) in PACKET.items()}
     served = [each for each in NETWORKS if old.parts(f"network.{each}.server")]
     if not served:

@@ -46,7 +46,7 @@ def imported(old: ForeignConfig) -> Json:
 
 
 def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
-    """Convert Majula's channels to listeners and to options for the ``majula`` section."""
+    """Convert Majula's channels (its network links) to listeners and to options for the ``majula`` section."""
     listeners, peers, fragments, silences = [], [], [], []
     tls: Json = {}
     for each in old.parts("channels"):
@@ -135,7 +135,7 @@ def _stream(host: str, port: int) -> str:
 
 
 def _network(key: str, text: str) -> str:
-    """Convert an allow-list entry to CIDR. Majula matches by prefix, so ``10.0.`` means a network."""
+    """Convert an allow-list entry to CIDR. Majula compares prefixes, so ``10.0.`` means ``10.0.0.0/16``."""
     parts = text.rstrip(".").split(".")
     if text.endswith(".") and len(parts) < 4:
         text = ".".join([*parts, "0", "0", "0"][:4]) + f"/{8 * len(parts)}"

@@ -1,7 +1,8 @@
 """Converts ``mosquitto.conf``, with its included, password and ACL files, to a relay configuration.
 
-The defaults are those of Mosquitto 2. A directive that is neither converted nor known to be unrelated to access control
-closes the listeners that it applies to, so that the result never admits more than the original.
+The defaults are those of Mosquitto 2. The result must never admit more clients than the original did. A directive that
+cannot be converted might restrict access, so the listeners that it applies to deny all clients. The exceptions are
+directives that are known to be harmless, such as those for logging.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _OF_LISTENER: Final = re.compile(
 _OF_SECURITY: Final = re.compile(
     r"allow_(anonymous|zero_length_clientid)|password_file|acl_file|psk_file|(auth_)?plugin|(auth|plugin)_opt_.+"
 )
-"""Matches the directives that belong to a listener only with ``per_listener_settings``."""
+"""Matches the security directives. They apply to all listeners unless ``per_listener_settings`` is enabled."""
 _OF_BRIDGE: Final = re.compile(
     r"address(es)?|topic|(bridge|local|remote)_\w+|cleansession|clientid|username|password|notification\w+"
     r"|keepalive_interval|(idle|restart)_timeout|round_robin|start_type|threshold|try_private"
@@ -44,12 +45,12 @@ _UNRELATED_TO_ACCESS: Final = re.compile(
     r"|check_retain_source|websockets_(log_level|headers_size)|dhparamfile|http_dir|(store_clean|retry)_interval"
     r"|(auth|plugin)_opt_.+"
 )
-"""Matches the directives for logging, storage and the server's own buffers, which permit or forbid nothing."""
+"""Matches the directives that do not affect access: those for logging, storage and the server's own buffers."""
 _NO_RESTRICTION: Final = re.compile(
     r"(use_\w+_as_\w+|require_certificate) (false|0)|(retain_available|allow_zero_length_clientid) (true|1)"
     r"|max_qos 2|tls_version tlsv1(\.[12])?|max_connections (-1|0)|(max_packet_size|message_size_limit) 0"
 )
-"""Matches a directive and a value that together allow at least as much as relay does."""
+"""Matches a directive and value that can be ignored, because relay is at least as strict without them."""
 
 
 @attrs.frozen
@@ -114,7 +115,10 @@ class _Importer:
         return {"listeners": listeners, "channels": [], "limits": self._limits, "auth": auth}
 
     def _limit(self, left: _Directives, name: str, setting: str, lowest: int = 1) -> None:
-        """Convert a directive to a node-wide limit, unless it is below ``lowest``. The strictest value applies."""
+        """Convert the directive ``name`` to the node-wide limit ``setting``, unless its value is below ``lowest``.
+
+        If several listeners set the directive, the smallest value is used.
+        """
         if name in left and left[name].value != "-1" and left[name].number() >= lowest:
             value = left.pop(name).number()
             self._limits[setting] = min(value, self._limits.get(setting, value))
@@ -178,7 +182,7 @@ class _Importer:
         raise ConfigError(f"{directive.place}: {directive.value} does not exist; copy it here, or correct the path")
 
     def _listener(self, left: _Directives) -> Json:
-        """Convert one listener, and remove the directives that were understood from ``left``."""
+        """Convert one listener. ``left`` holds its directives, and those that are converted are removed from it."""
         directive = left.pop("listener")
         number, _, host = directive.value.replace("\t", " ").partition(" ")
         port, host = _Directive(directive.place, number).number(), host.strip()
@@ -209,7 +213,11 @@ class _Importer:
         return found
 
     def _report(self, left: _Directives) -> list[str]:
-        """Add a note for each unconverted directive. Return those that may restrict access."""
+        """Report the unconverted directives in ``left``.
+
+        Directives that do not affect access are added to the notes. Return a message for each one that may restrict
+        access.
+        """
         obstacles = []
         for name, each in left.items():
             if _UNRELATED_TO_ACCESS.fullmatch(name.split()[0]):
@@ -236,7 +244,11 @@ class _Importer:
         return found
 
     def _users(self) -> Iterator[Json]:
-        """Yield the users. relay's users are valid on every listener, so each gets only what all listeners allow."""
+        """Yield the settings of each user.
+
+        In relay, a user can log in on every listener. Each user therefore gets only the permissions that all of
+        Mosquitto's listeners give that user.
+        """
         files = [each.passwords for each in self._access if each.passwords is not None]
         for user, stored in {user: stored for each in files for user, stored in each.items()}.items():
             if any(each.get(user) != stored for each in files):
@@ -249,7 +261,7 @@ class _Importer:
 
 
 def _lines(path: str) -> list[tuple[str, str]]:
-    """Return the place and text of each line that is not empty or a comment."""
+    """Return the location and text of each line, skipping empty lines and comments."""
     lines = enumerate((each.strip() for each in read_text(path, FILE_BYTES_MAX, path).split("\n")), 1)
     return [(f"{path}:{number}", line) for number, line in lines if line and not line.startswith("#")]
 
@@ -259,7 +271,10 @@ def _flag(left: _Directives, name: str) -> bool:
 
 
 def _take(left: _Directives, name: str, value: str) -> bool:
-    """Remove a directive if it has ``value``, and return whether it had."""
+    """If the directive ``name`` is set to ``value``, remove it from ``left`` and return True.
+
+    Otherwise return False.
+    """
     return name in left and left[name].value == value and bool(left.pop(name))
 
 

@@ -1,7 +1,8 @@
 """Converts a Mosquitto ACL file to relay's permissions.
 
-Mosquitto tries a client's own ``topic`` rules first and the ``pattern`` rules afterwards. In each group, ``deny`` rules
-come first. relay has no deny rules, so a rule that overlaps an earlier ``deny`` is dropped and reported.
+Mosquitto tries a client's own ``topic`` rules first and the ``pattern`` rules afterwards. Within each of these two
+groups, it tries ``deny`` rules first. relay has no deny rules, so a rule that overlaps an earlier ``deny`` is dropped
+and reported.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from relay.errors import BadName, ConfigError
 from relay.wire.names import check_pattern, to_name
 
 Permissions = dict[str, list[str]]
-"""The patterns for each action."""
+"""Maps each action, such as ``publish``, to the channel patterns on which it is allowed."""
 
 ACTIONS: Final = {"read": ("subscribe",), "write": ("publish",), "readwrite": ("publish", "subscribe"), "deny": ()}
 STATISTICS: Final = ["$SYS", "$SYS.**"]
@@ -33,7 +34,11 @@ class Rule(NamedTuple):
 
 
 class Acl:
-    """A parsed ACL file. ``lines`` are pairs of a place and a line, and ``notes`` collects what cannot be converted."""
+    """A parsed ACL file.
+
+    ``lines`` holds the location and text of each line. A message is appended to ``notes`` for each rule that cannot be
+    converted.
+    """
 
     def __init__(self, lines: list[tuple[str, str]], notes: list[str]) -> None:
         self._notes = notes
@@ -51,7 +56,7 @@ class Acl:
                 rules.append(Rule(place, found[3] or "readwrite", (found[4] or found[5]).strip()))
 
     def permissions(self, user: str | None, id_is_user: bool) -> Permissions:
-        """Return the permissions of ``user``, or of anonymous clients for None.
+        """Return the permissions of ``user``, or those of anonymous clients if ``user`` is None.
 
         ``id_is_user`` is Mosquitto's ``use_username_as_clientid``.
         """
@@ -108,7 +113,7 @@ class Acl:
 
 
 def common(permissions: list[Permissions]) -> Permissions:
-    """Return the patterns that each of ``permissions`` allows."""
+    """Return the intersection of ``permissions``: for each action, the patterns that all of them allow."""
     found: Permissions = {}
     for action in UNRESTRICTED:
         lists = [each[action] for each in permissions]

@@ -1,4 +1,7 @@
-"""Reads another server's configuration one setting at a time, so that unconverted settings can be reported."""
+"""Reads another server's configuration, and tracks which of its settings have been converted.
+
+Reading a setting consumes it. The settings that remain at the end are reported as unconverted.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ T = TypeVar("T")
 Json = dict[str, Any]
 """A parsed configuration, whose values may have any type."""
 CLOSED: Final[Json] = {"deny": ["0.0.0.0/0", "::/0"]}
-"""The settings for a listener whose access restrictions cannot be converted."""
+"""Listener settings that deny all clients. They are used if a listener's access rules cannot be converted."""
 UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
 _TIME: Final = r"(\d+(?:\.\d+)?)(ms|s|m|h)"
 
@@ -56,7 +59,10 @@ class ForeignConfig:
         return list(dict.fromkeys(each.partition(".")[0] for each in below))
 
     def texts(self, key: str) -> list[str]:
-        """Consume the list of strings at ``key``. A single string counts as a list, which XML cannot distinguish."""
+        """Consume the list of strings at ``key``.
+
+        A single string is treated as a list of one, because XML cannot distinguish the two.
+        """
         if key in self._left:
             return [self.take(key, "")]
         return [self.take(f"{key}.{each}", "") for each in self.parts(key)]
@@ -74,7 +80,7 @@ class ForeignConfig:
         return [key for key, value in self._left.items() if value]
 
     def remarks(self, why: str = "relay has no such setting") -> list[str]:
-        """Return ``notes``, plus one for each unconverted setting. Values are omitted because they may be secret."""
+        """Return ``notes``, plus a note for each unconverted setting. Values are omitted because they may be secret."""
         return [*self.notes, *(f"{key}: {why}" for key in self._left)]
 
 
@@ -88,7 +94,10 @@ def convert_file(path: str, imported: Callable[[ForeignConfig], Json]) -> tuple[
 
 
 def listen_address(host: str, port: int, notes: list[str]) -> str:
-    """Return the endpoint string for a host and port. A host name is replaced by loopback, with a note."""
+    """Return the endpoint string for a host and port.
+
+    A listener needs an IP address, so a host name is replaced by 127.0.0.1 and a message is added to ``notes``.
+    """
     if found := endpoint_for(f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}"):
         return found
     notes.append(f"{host}: a listener needs an IP address, so port {port} listens on 127.0.0.1")

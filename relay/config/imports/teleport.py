@@ -9,7 +9,7 @@ from relay.errors import ConfigError
 
 NETWORKS: Final = ("tcp", "tcp4", "tcp6", "unix", "unixpacket", "kcp", "udp", "udp4", "udp6", "quic")
 ADDRESSES: Final = ("listen_address", "listen_port")
-"""The settings that make a peer a server, in Teleport 3 and in later versions."""
+"""The settings that hold a server's listen address, in Teleport 3 and later. A peer without them is only a client."""
 
 
 def imported(old: ForeignConfig) -> Json:

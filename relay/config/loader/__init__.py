@@ -1,15 +1,15 @@
 """Reads the configuration from files and environment variables, and explains errors in it.
 
-    load             the entry points; also resolves secrets and compares configurations
-    parsers          parses YAML, JSON and TOML
-    xml_file         parses XML
-    env              applies ``RELAY_*`` environment variables
-    coercion         converts values such as ``2m`` and ``127.0.0.1:8080`` to their settings' types
-    invisible        finds invisible characters
-    file_notes       warns about what is valid but probably not meant
-    paths            expands file paths
-    schema           inspects the types of the settings
-    error_messages   explains validation errors
-    suggestions      suggests corrections for common errors
-    redaction        masks secrets in error messages
+load             the entry points; also resolves secrets and compares configurations
+parsers          parses YAML, JSON and TOML
+xml_file         parses XML
+env              applies ``RELAY_*`` environment variables
+coercion         converts values such as ``2m`` and ``127.0.0.1:8080`` to their settings' types
+invisible        finds invisible characters
+file_notes       warns about text that is valid but probably a mistake
+paths            expands file paths
+schema           inspects the types of the settings
+error_messages   explains validation errors
+suggestions      suggests corrections for common errors
+redaction        masks secrets in error messages
 """

@@ -8,8 +8,9 @@
     metrics: off                "off", although YAML reads it as false
     protocols: mqtt             [mqtt]
 
-A value that is ambiguous, or that would be invalid after conversion, is left alone, so that the error quotes it as it
-was written. Numbers are not converted to text, because YAML has already lost digits of ``007`` and ``1.10``.
+A value is left unchanged if it is ambiguous or would be invalid after conversion. The validation error then quotes the
+value as it was written. Numbers are never converted to text, because the original spelling is lost by then: YAML reads
+``007`` as 7 and ``1.10`` as 1.1.
 """
 
 from __future__ import annotations
@@ -33,14 +34,18 @@ from relay.config.redis import Redis
 _TRUTH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 _SYNONYMS: Final = {"warning": "warn", "false": "off", "true": "on"}
 _PLAIN_SCHEME: Final = re.compile(r"\A(?:(?:tcp|http|ws|mqtt)://|tcp:(?=[^/]*:\d+\Z))")
-"""Matches the prefixes that can be dropped. ``https://`` cannot, because the listener would silently lack TLS."""
+"""Matches the URL schemes that can be removed from an address.
+
+``https://`` is not among them, because removing it would silently give the user a listener without TLS.
+"""
 _ENDPOINT_TYPES: Final = ("tcp", "tcp6", "tls", "ssl", "unix")
 
 
 def coerced(value: Tree, shape: inspect.Type | None = None, name: str = "") -> Tree:
-    """Return a copy of ``value`` that is converted to ``shape`` where possible. The default is the whole configuration.
+    """Return a copy of ``value``, converted to the type ``shape`` where possible.
 
-    ``name`` is the name of the setting, which determines its unit.
+    ``shape`` defaults to the type of the whole configuration. ``name`` is the name of the setting, which determines its
+    unit.
     """
     shape = shape or schema.root()
     if isinstance(value, dict):
@@ -93,7 +98,7 @@ def _fits(number: float, shape: inspect.IntType | inspect.FloatType) -> bool:
 
 
 def _server_endpoint(text: str, section: dict[str, Tree]) -> str:
-    """Convert ``[HOST:]PORT`` to the endpoint string to listen on, or return "" if it is something else."""
+    """Convert ``[HOST:]PORT`` to an endpoint string for listening. Return "" if ``text`` has another form."""
     plain = _PLAIN_SCHEME.sub("", text.strip())
     if ("://" in plain and not plain.startswith("udp://")) or re.match(r"\d+:", plain):
         return ""
@@ -102,7 +107,7 @@ def _server_endpoint(text: str, section: dict[str, Tree]) -> str:
 
 
 def _client_endpoint(text: str, section: dict[str, Tree]) -> str:
-    """Convert ``HOST:PORT`` to the endpoint string to connect to, or return "" if it is something else."""
+    """Convert ``HOST:PORT`` to an endpoint string for connecting. Return "" if ``text`` has another form."""
     try:
         host, port = host_and_port(text)
     except ValueError:
@@ -117,4 +122,4 @@ _ENDPOINTS: Final[dict[type, tuple[str, Callable[[str, dict[str, Tree]], str]]]]
     ClusterPeer: ("address", _client_endpoint),
     Redis: ("address", _client_endpoint),
 }
-"""The setting of each section that holds a Twisted endpoint string, and the function that converts to one."""
+"""Maps each section that has a Twisted endpoint string to that setting's name and its conversion function."""

@@ -1,11 +1,12 @@
 """Overrides settings with ``RELAY_*`` environment variables.
 
 ``RELAY_LIMITS__FRAME_BYTES_MAX=65536`` sets ``limits.frame_bytes_max``. A double underscore separates levels. List
-indexes start at 0, as in ``RELAY_LISTENERS__0__ADDRESS``, and the index after the last entry appends. Values are parsed
-as YAML or JSON, except for text settings. If the file omits a section, the variable modifies its default.
+indexes start at 0, as in ``RELAY_LISTENERS__0__ADDRESS``, and using the index just past the end of a list appends an
+entry. Values are parsed as YAML or JSON, except for text settings. If the file omits a section, the variable is applied
+to that section's default value.
 
-A variable that has no double underscore and names no setting is ignored, because container platforms set variables such
-as ``RELAY_PORT``.
+A variable that matches no setting is an error only if its name contains a double underscore. Other unknown variables
+are ignored, because container platforms set variables such as ``RELAY_PORT`` automatically.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ def override(tree: dict[str, Tree], environ: Mapping[str, str]) -> dict[Path, st
 
 
 def _set(tree: dict[str, Tree], variable: str, value: str, done: dict[Path, str]) -> None:
-    """Set one value in ``tree``. Record its path, and those of any sections created for it, in ``done``."""
+    """Set one value in ``tree``, creating its parent sections if necessary.
+
+    The paths of the value and of the new sections are recorded in ``done``.
+    """
     place: Tree = tree
     shape: inspect.Type = shapes.root()
     path: Path = ()
@@ -76,7 +80,7 @@ def _set(tree: dict[str, Tree], variable: str, value: str, done: dict[Path, str]
 
 
 def _explain_missing(shape: inspect.Type, place: Tree, path: Path, step: str | int) -> str:
-    """Explain why ``step`` does not exist under ``path``."""
+    """Return a message that explains why the section or list at ``path`` has no entry ``step``."""
     if isinstance(place, list):
         return f"{dotted(path)} is a list of {len(place)}: expected a number from 0 to {len(place)}, got {step}"
     section = shapes.section(shape)

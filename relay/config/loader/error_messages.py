@@ -57,7 +57,7 @@ def shown(value: object) -> str:
 def explain(
     error: msgspec.ValidationError, tree: Any, source: Callable[[Path], str]
 ) -> str:
-    """Return the message for a validation error in ``tree``. ``source(path)`` gives a value's origin."""
+    """Return the message for a validation error in ``tree``. ``source(path)`` returns where a value was set."""
     place = _PLACE.fullmatch(str(error))
     assert place is not None  # the pattern matches any string
     path, shape, value = _find(tree, place["path"] or "")
@@ -113,10 +113,11 @@ def mend(error: msgspec.ValidationError, tree: Any) -> Path:
 
 
 def follows(sentence: str, place: Path) -> bool:
-    """Return whether an error may be a side effect of a placeholder value that ``mend`` inserted.
+    """Return whether the error message ``sentence`` may have been caused by the placeholder at ``place``.
 
-    This concerns errors from the checks that compare several settings. Any error that mentions the placeholder's
-    section counts, except for errors about a listener's address. Those count only if the placeholder replaced that
+    ``mend`` replaces invalid values with placeholders. The checks that compare several settings may then report errors
+    that the user did not cause. Any error that mentions the placeholder's section is treated as such a side effect. The
+    exception is an error about a listener's address, which is a side effect only if the placeholder replaced that
     listener's address, port or host.
     """
     section = _section(place)
@@ -188,7 +189,7 @@ def _around(tree: Any, path: Path) -> Any:
 
 
 def _invalid_key(values: dict[str, object], shape: inspect.Type | None) -> str:
-    """Return the key of the first value that is not one of the literals of ``shape``."""
+    """Return the key of the first entry in ``values`` whose value is not among those that ``shape`` allows."""
     literal = shapes.bare(shape) if shape is not None else None
     allowed = literal.values if isinstance(literal, inspect.LiteralType) else ()
     return next((key for key, value in values.items() if value not in allowed), "…")

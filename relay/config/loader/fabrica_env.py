@@ -1,7 +1,7 @@
 """Reads the environment variables with which Fabrica Net describes a deployment.
 
-Their names are common words, so they apply only to a node that serves Fabrica or Janus clients, and only to settings
-that still have their default.
+The variables have generic names, such as ``OFFLINE``, that other software may use too. They are therefore read only if
+the node serves Fabrica or Janus clients, and they change only settings that still have their default value.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Warnings about the way a valid file is written, which cannot be derived from the loaded ``Config``."""
+"""Warns about likely mistakes that can be seen only in a configuration file's text, not in the loaded ``Config``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from relay.config.loader.parsers import FILE_BYTES_MAX, read_file, read_text
 
 
 def file_notes(path: str) -> Iterator[str]:
-    """Yield a message for each thing in the file that is probably not meant. Raises ``ConfigError``."""
+    """Yield a message for each likely mistake in the file. Raises ``ConfigError``."""
     text = read_text(path, FILE_BYTES_MAX, path)
     if not read_file(path)[0]:
         yield "the file has no settings, so all defaults apply: no authentication, and listeners on 127.0.0.1 only"
@@ -23,7 +23,7 @@ def file_notes(path: str) -> Iterator[str]:
 
 
 def _bare_sections(node: yaml.Node | None, path: schema.Path) -> Iterator[str]:
-    """Warn about optional sections with nothing after the colon, which look enabled but are not."""
+    """Warn about optional sections with nothing after the colon. Such a section looks enabled, but it is disabled."""
     shape = schema.at(path)
     if node is None or shape is None:
         return

@@ -30,7 +30,7 @@ def invisible_characters(text: str, everywhere: bool = False) -> Iterator[tuple[
 
 
 def cleaned(text: str) -> str:
-    """Return ``text`` as it looks: with ordinary spaces, and without zero-width characters."""
+    """Return ``text`` with unusual spaces replaced by ordinary ones, and with zero-width characters removed."""
     return re.sub(f"[{_EMPTY}]", "", re.sub(f"[{_SPACES}]", " ", text))
 
 

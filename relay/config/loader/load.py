@@ -2,9 +2,10 @@
 
     load(path, environ)     returns the Config, or raises for the first error
     review(path, environ)   continues after errors, and reports all of them
-    differences(old, new)   lists the changes that apply to a running node, and those that need a restart
+    differences(old, new)   lists the changes that take effect at once, and those that need a restart
 
-An empty file, or no file, gives the defaults. Checks across settings are in ``relay.node.checks.config``.
+An empty file, or no file, gives the defaults. The checks that involve more than one setting are in
+``relay.node.checks.config``.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ SENT: Final = "configuration"
 _PLACEHOLDER: Final = re.compile(r"\$\{([A-Za-z_]\w*)[^}]*\}|\A\$[A-Z_][A-Z0-9_]*\Z")
 """Matches ``${NAME}`` or ``$NAME``, an environment variable reference written where a secret belongs.
 
-If such text were used as the secret itself, anyone who can read the file would know the secret.
+relay does not expand such a reference, and reports it as an error. If the text were used literally, anyone who can read
+the file would know the secret.
 """
 
 
@@ -85,7 +87,7 @@ def read_listener(name: str, settings: object, environ: Mapping[str, str], folde
     """Parse one listener's settings, given as a dictionary or YAML text, and resolve its secrets.
 
     Args:
-        folder: An additional directory in which to look for its files.
+        folder: An additional directory in which to look for the files that the settings name.
 
     Raises:
         BadBody: The settings are malformed.
@@ -130,7 +132,9 @@ def read_part(part: object, called: str, example: str, section: str, name: str |
 def review(
     path: str | None, environ: Mapping[str, str], sent: Sent | None = None
 ) -> tuple[Config, list[str], list[Path], Callable[[Path], str]]:
-    """Load the configuration like ``load``, but collect all errors. Raises ``ConfigError`` if it cannot continue.
+    """Load the configuration, collecting all errors instead of stopping at the first.
+
+    Raises ``ConfigError`` if an error makes it impossible to continue.
 
     Args:
         sent: Configuration text to read instead of the file.
@@ -205,7 +209,7 @@ def _whole(
 
 
 def central_copy(data: str, key: str) -> str:
-    """Return the path at which a node caches the remote configuration from ``registry.config_key``."""
+    """Return the path of the file in which a node caches its remote configuration (``registry.config_key``)."""
     return os.path.join(data, "registry", "config" + os.path.splitext(key)[1].lower())
 
 
@@ -247,7 +251,7 @@ def _over(under: Tree, over: Tree) -> Tree:
 def _own(
     path: str | None, environ: Mapping[str, str], tabs: list[str] | None = None, sent: Sent | None = None
 ) -> tuple[Tree, Callable[[Path], str]]:
-    """Read the file and environment. Return the settings, and a function that gives a value's origin."""
+    """Read the file and environment. Return the settings, and a function that returns where a value was set."""
     tree: Tree = {}
     line = None
     if sent is not None:
@@ -311,7 +315,7 @@ RESTART: Final = (
 
 
 def differences(old: Config, new: Config) -> tuple[list[str], list[str]]:
-    """Return the paths of the changed settings: those that apply to a running node, and those that need a restart.
+    """Return two lists of changed settings: those that take effect at once, and those that need a restart.
 
     Listeners are compared by name, as in ``listeners.web``. Any other list counts as one setting. Changing a listener's
     address needs no restart, because the listener can be replaced.

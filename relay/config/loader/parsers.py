@@ -1,4 +1,4 @@
-"""Parses YAML, JSON, TOML and XML configuration files into dicts, lists and scalars. Duplicate keys are errors.
+"""Parses YAML, JSON, TOML and XML configuration files into dicts, lists and scalars. A duplicate key is an error.
 
 The file extension selects the format. For YAML and XML, a setting's line number can be looked up for error messages.
 """
@@ -53,8 +53,8 @@ def read_file(
     """Parse a file, and return its data and a line number lookup. Raises ``ConfigError``.
 
     An empty file gives an empty dict. If ``tabs`` is a list, YAML that is indented with tabs is parsed anyway, and an
-    error message for each such line is appended to the list. ``settings`` describes the file's contents, which XML
-    needs to recognize lists. It is None for the files of other programs.
+    error message for each such line is appended to the list. ``settings`` is the struct class that describes the file's
+    contents. The XML parser needs it to recognize lists. Pass None for the files of other programs.
     """
     parse = _PARSERS.get(FilePath(path).suffix.lower())
     if parse is None:

@@ -31,9 +31,9 @@ READ: Final[dict[type, tuple[str, ...]]] = {
     Syslog: ("ca",), OtlpLogs: ("ca",),
     Acme: ("webroot",), Http: ("files",), MajulaTls: ("ca", "certificate", "key"),
 }  # fmt: skip
-"""The settings that name input files, which must exist."""
+"""The settings whose values are paths of input files. These files must exist."""
 MADE: Final[dict[type, tuple[str, ...]]] = {Config: ("data",), Log: ("file",), MajulaFiles: ("folder",)}
-"""The settings that name files or directories that the node creates."""
+"""The settings whose values are paths of files or directories that the node creates."""
 
 _VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
 

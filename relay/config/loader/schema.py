@@ -20,9 +20,10 @@ from relay.config.types import WHOLE_MAX, SecretRef
 Path = tuple[str | int, ...]
 
 SAMPLES: Final = ("x", "/", "0" * 64, f"sha256${'0' * 64}", f"{'A' * 43}=")
-"""Candidate strings for ``sample``.
+"""The strings from which ``sample`` chooses a valid placeholder.
 
-If a required setting or a list entry has a pattern, at least one of these strings must match it.
+For every required setting or list entry that is restricted by a regular expression, at least one of these strings must
+match.
 """
 
 NAMES_LISTED_MAX: Final = 12
@@ -39,7 +40,10 @@ def struct(cls: type[msgspec.Struct]) -> inspect.StructType:
 
 
 def _remember(shape: inspect.Type) -> None:
-    """Cache every section within ``shape``. Inspecting each again would evaluate all of its annotations again."""
+    """Cache the type information of every section within ``shape``.
+
+    Otherwise each later lookup of a section would evaluate all of its annotations again.
+    """
     for each in choices(shape):
         if isinstance(each, inspect.StructType) and each.cls not in _structs:
             _structs[each.cls] = each
@@ -85,7 +89,7 @@ def choices(shape: inspect.Type) -> list[inspect.Type]:
 
 
 def section(shape: inspect.Type) -> inspect.StructType | None:
-    """Return the struct type among the alternatives of ``shape``, or None."""
+    """Return the struct type that ``shape`` is or, if it is a union, contains. Return None if there is none."""
     return next((each for each in choices(shape) if isinstance(each, inspect.StructType)), None)
 
 
@@ -151,7 +155,7 @@ def at(path: Path) -> inspect.Type | None:
 
 
 def words(shape: inspect.Type) -> str:
-    """Describe the valid values of ``shape``, to follow "expected" in a message."""
+    """Describe the valid values of ``shape``, as a phrase that can follow the word "expected" in an error message."""
     if is_secret(shape):
         kinds = ["text", "{file: PATH}", "{env: NAME}"]
     else:

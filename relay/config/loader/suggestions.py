@@ -25,12 +25,12 @@ from relay.config.loader.schema import Path
 
 LINE_CHARACTERS_MAX: Final = 80
 SECTIONS_MAX: Final = 3
-"""If more sections than this have a setting of the same name, none of them is suggested."""
+"""The most sections to suggest for a misplaced setting. If more sections have a setting of that name, none is named."""
 TYPO_SIMILARITY_MIN: Final = 0.75
 """A name that is at least this similar to a setting of its section counts as a misspelling of that setting."""
 PORTS: Final = ("port", "listen", "bind", "http_port", "tcp_port")
 HOSTS: Final = ("host", "interface", "ip", "bind_address")
-"""Names that other servers use for the host in an address. ``PORTS`` has their names for the port."""
+"""The names that other servers use for the host setting of a listener. ``PORTS`` lists their names for the port."""
 
 
 def line_for(name: str, value: object) -> str:

@@ -9,8 +9,9 @@ The root element may have any name. Its attributes and child elements are the se
       </listeners>
     </relay>
 
-A repeated element is a list. XML cannot tell a list of one entry from a single value, nor an empty section from empty
-text, so the type of the setting decides. Numbers and booleans stay text until ``coercion`` converts them.
+A repeated element is a list. In XML, a list with one entry looks the same as a single value, and an empty section looks
+the same as an empty string. The declared type of the setting resolves both ambiguities. Numbers and booleans stay text
+until ``coercion`` converts them.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from relay.config.loader import schema
 from relay.errors import ConfigError
 
 ENTRY: Final = "entry"
-"""``<entry key="NAME">`` stands for an element called NAME, for names that XML does not allow."""
+"""``<entry key="NAME">`` is read as an element called NAME. It is needed for names that are not valid in XML."""
 
 
 @attrs.define
@@ -110,7 +111,7 @@ def _value(element: _Element, shape: inspect.Type | None, path: schema.Path, lin
 def _setting(
     group: list[_Element], shape: inspect.Type | None, path: schema.Path, lines: dict[schema.Path, int]
 ) -> Any:
-    """Convert all the elements that have one name and one parent."""
+    """Convert a group of sibling elements with the same name to the value of one setting."""
     first, is_list = group[0], _allows(shape, inspect.VarTupleType)
     if len(group) == 1 and (first.null or not is_list):
         return _value(first, shape, path, lines)
