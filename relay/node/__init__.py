@@ -1,10 +1,10 @@
 """Builds a node from its configuration, as an ordered list of Twisted services.
 
-``relay.tap`` calls ``process.main``, which creates the services that ``assembly`` lists. ``service`` defines their base
-class and container, and ``docs/internals/architecture.md`` describes their order.
+``relay.tap`` calls ``process.main``, which creates the services that ``assembly`` lists. ``service`` defines the
+services' base class and their container, and ``docs/internals/architecture.md`` describes their order.
 
 Modules:
-    storage, core, auth, handlers, rooms, admission, admin, listeners: One service each.
+    storage, core, auth, handlers, rooms, admission, admin, listeners: Each defines one service.
     endpoints, grpc, listener_control: Listener addresses, the gRPC methods, and run-time listener changes.
     config_view, key_files, plugins: Settings for the admin API, key files, and plugin loading.
 
@@ -13,7 +13,7 @@ Packages:
     checks: Configuration and preflight checks.
     cluster: Cluster and mesh membership.
     compat: Server-side APIs of the systems that relay can replace.
-    nat: Direct paths, tunnels, the reverse proxy and file transfer.
+    nat: Peer-to-peer connections, tunnels, the reverse proxy and file transfer.
     process: The reactor, logging, signals and resource limits.
     workers: Running one node as several processes.
 """

@@ -52,7 +52,7 @@ class AdminService(NodeService):
     Attributes:
         api: The REST API, served by HTTP listeners.
         metrics: The ``/metrics`` endpoint, served by HTTP listeners.
-        log_buffer: A log observer that keeps recent events for the API. Whoever owns the process installs it.
+        log_buffer: A log observer that keeps recent events for the API. The code that owns the process must install it.
     """
 
     def __init__(self, node: NodeServices) -> None:
@@ -128,7 +128,8 @@ class AdminService(NodeService):
         self.refusals.count_max = config.api.refusals_max
 
     def tick(self, now_s: float) -> None:
-        """Sample the console's statistics, and expire temporary log levels."""
+        """Take a sample of the statistics that the console shows, and remove the log level overrides that have expired.
+        """
         self._levels.expire(now_s)
         self._figures.take()
         for sampler in self._samplers:

@@ -1,4 +1,4 @@
-"""The service that admits client connections and drains them at shutdown."""
+"""The service that decides which clients may connect, and disconnects them gradually at shutdown."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class AdmissionService(NodeService):
         self.gate.listeners(node.config.listeners)
 
     def reconfigure(self, config: Config) -> None:
-        """Apply network filters to future connections, and rate limits to all connections."""
+        """Apply the new allow and deny lists to future connections, and the new rate limits to all connections."""
         self.gate.listeners(config.listeners)
         self.gate.reconfigured()
 

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 def service_classes(config: Config, place: WorkerIdentity | None = None) -> Iterator[type[NodeService]]:
     """Yield the service classes that ``config`` needs.
 
-    Services are created and started in this order, and stopped in reverse. Each may use the ones before it.
+    Services are created and started in this order, and stopped in reverse. A service may use any service that comes
+    before it.
 
     Args:
         place: This process's worker identity, or None in a single-process node.

@@ -55,7 +55,7 @@ class AuthService(NodeService):
         self._authorize(config)
 
     def identify(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
-        """Authenticate a client's hello frame. See ``AuthenticatorChain.identify``."""
+        """Authenticate a client from its handshake request (hello). See ``AuthenticatorChain.identify``."""
         by_key = self.api_keys.identify(hello, peer.listener)
         if by_key is not None:
             return by_key
@@ -83,7 +83,7 @@ class AuthService(NodeService):
         self._threads.stop()
 
     def reconfigure(self, config: Config) -> None:
-        """Use the new authenticators and default realms, and check the open sessions against them."""
+        """Switch to the new authenticators and default realms, and recheck the permissions of all open sessions."""
         self._authorize(config)
         made = self._made(config)
         self._authentication.stop()
@@ -93,9 +93,10 @@ class AuthService(NodeService):
         self._realms = _realms(config)
 
     def _warn_about_plugins(self, config: Config) -> None:
-        """Warn if a plugin's authenticator causes anonymous clients that give a user name to be rejected.
+        """Warn if a plugin's authenticator changes how anonymous clients are treated.
 
-        The configuration check cannot report this, because it does not load plugins.
+        Once users can be authenticated, an anonymous client that gives a user name is rejected by default, because it
+        could pose as a real user. The configuration check cannot warn about this, because it does not load plugins.
         """
         plugin = next((each for each in self._node[CoreService].plugins if getattr(each, "authenticate", None)), None)
         if plugin is not None and not (credential_settings(config.auth) or external_credential_setting(config)):
@@ -137,5 +138,5 @@ def users_in_redis(node: NodeServices) -> RedisUserDirectory | None:
 
 
 def _realms(config: Config) -> dict[str, str]:
-    """Map each listener to the realm for sessions whose credentials do not name one."""
+    """Map each listener to its default realm, which is used if a client's credentials do not name a realm."""
     return {each.label: each.realm for each in config.listeners}

@@ -178,7 +178,8 @@ def _is_member(node: NodeServices) -> bool:
 def _memory(node: NodeServices) -> Callable[[], IHistory]:
     """Return a function that returns the in-memory history store.
 
-    The store belongs to this process, or is shared by the node's workers or by the cluster.
+    Depending on the configuration, that store belongs to this process, to all workers of the node, or to the whole
+    cluster.
     """
     if _is_member(node):
         from relay.node.cluster.service import ClusterNodeService

@@ -1,4 +1,4 @@
-"""Locates a cluster's files in a node's data directory, and makes sure that a node never ignores them."""
+"""Locates a cluster's files in a node's data directory, and stops a node from starting if it would ignore them."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def has_replicated_data(data: str) -> bool:
 def is_replicated(config: Config) -> bool:
     """Return whether the node keeps its histories and queues in Raft groups instead of in its own store.
 
-    A cluster of one node normally uses the node's own store. It uses Raft groups if it has shrunk to one node, or was
-    restored or recovered, because that is where its data is.
+    A single-node cluster normally uses the node's own store. However, if the cluster used to have more nodes, or was
+    restored or recovered, its data is already in Raft groups. It then continues to use them.
     """
     return config.cluster is not None and (not config.cluster.alone or has_replicated_data(config.data))
 
 
 def check_data_directory(config: Config) -> None:
-    """Raise ``ConfigError`` if the node would start without data that its directory holds."""
+    """Raise ``ConfigError`` if the data directory holds cluster data that the node would ignore."""
     data = Path(config.data)
     if (data / RECOVERING_DIRECTORY).exists() and not (data / CLUSTER_DIRECTORY).exists():
         raise ConfigError(f"`relay cluster recover {data}` was interrupted; run it again")

@@ -46,7 +46,8 @@ class RelayService(MultiService):
     """A relay node that an application runs among its own services.
 
     It installs no signal handlers or log observers, and changes neither the reactor nor the garbage collector. Several
-    can run in one process, each with its own data directory. A service that has been stopped cannot be started again.
+    instances can run in one process, each with its own data directory. A service that has been stopped cannot be
+    started again.
 
     Args:
         config: The configuration. Use ``from_file`` to read it from a file.
@@ -57,8 +58,8 @@ class RelayService(MultiService):
         parts: The node's services, which are created when the service starts.
 
     Raises:
-        ConfigError: If the configuration is invalid. Starting the service raises it too, for example for a port that is
-            in use; call ``stopService`` then, to release what was opened.
+        ConfigError: If the configuration is invalid. Starting the service can also raise this error, for example if a
+            port is in use. In that case, call ``stopService`` to release whatever was already opened.
     """
 
     def __init__(self, config: Config, reactor: Any = None) -> None:
@@ -93,7 +94,10 @@ class RelayService(MultiService):
         return self._reactor
 
     def getServiceNamed(self, name: str) -> IService:  # noqa: N802 - Twisted's name
-        """Return one of the node's services, such as ``routing``, or else a listener. Raises ``KeyError``."""
+        """Return the service (such as ``routing``) or listener called ``name``.
+
+        Raises ``KeyError`` if there is none.
+        """
         parts = self._build()
         for parent in (self, parts, parts[ListenersService]):
             if name in parent.namedServices:
@@ -202,7 +206,7 @@ class RelayService(MultiService):
         return False
 
     def _plugin_failed(self) -> None:
-        """Stop serving, because a plugin that failed to start may be the one that checks permissions."""
+        """Stop the node after a plugin has failed to start. That plugin might be the one that checks permissions."""
         self._failed = True
         self.reactor.callLater(0, self._stop_at_once)
 
@@ -256,7 +260,8 @@ class RelayService(MultiService):
     def _read(self, parts: NodeServices) -> tuple[Config, Config]:
         """Read the configuration file and return two versions of the configuration.
 
-        Only the second includes the changes made to listeners at run time.
+        The first is what the file contains. The second also reflects the listeners that were started or stopped at run
+        time.
         """
         whole = moved(load(self.path, os.environ), self._ports)
         config = parts[ListenersService].run_time.switched.over(whole)

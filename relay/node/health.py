@@ -1,7 +1,7 @@
 """Combines the problems that a node's services report, and decides whether the node is ready.
 
-``/readyz``, gRPC health checks, the metrics and the admin API all read this one list. Services are asked for their
-problems each time, so a problem cannot outlive its cause.
+``/readyz``, gRPC health checks, the metrics and the admin API all read this one list. The list is not cached. The
+services are queried each time it is read, so a problem disappears as soon as its cause does.
 """
 
 from __future__ import annotations
@@ -28,14 +28,15 @@ log = Logger(namespace="relay.health")
 
 READY: Final = "ready"
 DISCONNECT_OVER_S: Final = 3.0
-"""Clients are sent away over this time, so that they do not all arrive at the other nodes at once."""
+"""Disconnections are spread over this many seconds, so that the clients do not all reach other nodes at once."""
 NO_MAJORITY: Final = "this node has no majority in its cluster; connect to another node"
 
 
 class HealthService(NodeService):
     """Reports the problems and the readiness of the whole node, including its other workers.
 
-    It also sends clients to other nodes if this node was removed from its cluster or has lost the majority.
+    If this node has been removed from its cluster or cannot reach a majority, the service also disconnects the clients,
+    so that they reconnect to other nodes.
     """
 
     def __init__(self, node: NodeServices) -> None:
@@ -53,7 +54,7 @@ class HealthService(NodeService):
         self.collectors = (HealthCollector(self),)
 
     def current(self) -> list[Problem]:
-        """Return the node's problems. Those that make it unready come first."""
+        """Return the node's problems. The problems that make the node unready come first."""
         found = [*self._node.problems(), *(() if self._workers is None else self._workers.of_others())]
         return sorted(dict.fromkeys(found), key=lambda each: not each.unready)
 
@@ -125,7 +126,7 @@ class HealthCollector(Collector):
         self._health = health
 
     def describe(self) -> list[Metric]:
-        """Return nothing, so that registering the collector does not query services that have not started."""
+        """Return an empty list, so that Prometheus does not call ``collect`` before the services have started."""
         return []
 
     def collect(self) -> Iterator[Metric]:

@@ -1,8 +1,11 @@
 """Starts and stops listeners at run time through the admin API.
 
 These changes override the configuration file until the node stops, and survive a reload. If the file later defines a
-listener that was started at run time, the file's version takes over. A stopped listener restarts with the file's
-current settings. So does one from ``standby_listeners``, which is otherwise treated like a listener added at run time.
+listener that was started at run time, the file's version takes over. When a stopped listener is started again, it uses
+the settings that are in the file at that time.
+
+A listener in ``standby_listeners`` is configured but stays closed until it is started. It too uses the file's current
+settings. In every other respect, it is treated like a listener that was added at run time.
 """
 
 from __future__ import annotations
@@ -33,7 +36,10 @@ if TYPE_CHECKING:
 STARTED_MAX: Final = 100
 """The most listeners that can be started in addition to the configured ones."""
 ANSWER_S: Final = 0.2
-"""The delay before disconnecting a stopped listener's clients, one of which may be waiting for the response."""
+"""The delay before the clients of a stopped listener are disconnected.
+
+One of those clients may be the operator, who is still waiting for the response to the stop request.
+"""
 
 OPERATOR_ACCESS: Final[dict[str, Callable[[Listener], bool]]] = {
     "the HTTP API and the console": lambda each: bool({"http", "admin"} & set(each.protocols)) and each.http.api,
@@ -41,7 +47,10 @@ OPERATOR_ACCESS: Final[dict[str, Callable[[Listener], bool]]] = {
         "relay" in each.protocols or ("websocket" in each.protocols and each.websocket.native)
     ),
 }
-"""The ways in which an operator can reach the node. The last listener that offers one cannot be stopped."""
+"""The ways in which an operator can reach the node, each with a test of whether a listener provides it.
+
+A listener cannot be stopped if it is the last that provides one of them.
+"""
 
 
 class ListenerOverrides:

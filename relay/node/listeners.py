@@ -90,7 +90,8 @@ class ListenersService(NodeService, MultiService):
     def drain(self) -> Deferred[None]:
         """Stop accepting connections.
 
-        First wait briefly, so that ``/readyz`` and gRPC health checks can report that the node is shutting down.
+        The sockets are closed after a short delay, so that ``/readyz`` and gRPC health checks can first report that the
+        node is shutting down.
         """
         told = any(not {"http", ADMIN, GRPC}.isdisjoint(each.protocols) for each in self._node.config.listeners)
         wait_s = self._node.config.timing.unready_s if told else 0.0
@@ -106,7 +107,8 @@ class ListenersService(NodeService, MultiService):
     def reconfigure(self, config: Config) -> None:
         """Stop removed listeners, start new ones and update the rest.
 
-        A listener that fails is logged and retried at the next reload. It does not affect the others.
+        If a listener fails, the error is logged, and the listener is tried again at the next reload. The other
+        listeners are not affected.
         """
         wanted = {each.label: each for each in config.listeners}
         self.failed = {}

@@ -4,8 +4,9 @@
 2. The ``module:attribute`` entries of ``handlers.plugins``. Each is an object, or a class to instantiate. The
    module may be in the configuration file's directory.
 
-A discovered module that cannot be imported is logged and skipped, but a configured one prevents start-up. So does a
-misspelled hook name, because that hook would never be called.
+If a discovered module cannot be imported, the error is logged and the module is skipped. If a module listed in the
+configuration cannot be imported, the node does not start. A misspelled hook name also prevents start-up, because that
+hook would never be called.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
 """The base class of a node's services, and the container that runs them.
 
-Services are created, started and reconfigured in the order of ``relay.node.assembly``. Each can look up an earlier one
-by class, as in ``node[CoreService]``. They are drained and stopped one at a time in reverse order. If one rejects a new
-configuration, the earlier ones are rolled back.
+Services are created, started and reconfigured in the order of ``relay.node.assembly``. A service can look up any
+earlier service by its class, as in ``node[CoreService]``. If a service rejects a new configuration, the earlier
+services are rolled back to the old one.
+
+At shutdown, the services are first drained, which lets them finish their outstanding work, and then stopped. Both steps
+go through the services one at a time, in reverse order.
 """
 
 from __future__ import annotations
@@ -53,7 +56,10 @@ class NodeService(Service):
         """Create the service. ``node`` provides the configuration, the reactor and the earlier services."""
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
-        """Return ``found``, extended with any objects of this service that the hub needs to call."""
+        """Return a copy of ``found`` that includes any objects that this service provides to the core's ``Hub``.
+
+        ``found`` holds the hub's dependencies that have been collected so far. By default, it is returned unchanged.
+        """
         return found
 
     def startService(self) -> None:
@@ -83,7 +89,7 @@ class NodeService(Service):
         return ()
 
     def drain(self) -> Deferred[None] | None:
-        """Finish outstanding work before shutdown. A returned Deferred fires when it is done or abandoned."""
+        """Finish outstanding work before shutdown. If this returns a Deferred, shutdown waits until it fires."""
 
 
 def _default_name(kind: type[NodeService]) -> str:
@@ -137,7 +143,7 @@ class NodeServices(MultiService):
         return made
 
     def collaborators(self) -> HubCollaborators:
-        """Collect the objects that the hub calls from all services."""
+        """Ask every service for the objects that it provides to the core's ``Hub``, and return them together."""
         found = HubCollaborators()
         for each in self._made.values():
             found = each.collaborators(found)
@@ -187,12 +193,12 @@ class NodeServices(MultiService):
             each.tick(now_s)
 
     def drain(self) -> Deferred[None]:
-        """Drain the services in reverse order, and fire when all have finished."""
+        """Drain the services in reverse order, and return a Deferred that fires when all have finished."""
         self.draining = True
         return Deferred.fromCoroutine(self._in_turn("drain"))
 
     def stopService(self) -> Deferred[None]:
-        """Stop the services in reverse order, and fire when all have stopped."""
+        """Stop the services in reverse order, and return a Deferred that fires when all have stopped."""
         Service.stopService(self)
         return Deferred.fromCoroutine(self._in_turn("stopService"))
 

@@ -56,7 +56,7 @@ class StorageService(NodeService):
         self.last_values = RemoteLastValues(lambda: node[WorkerLinkService].work) if last_values else None
 
     def tick(self, now_s: float) -> None:
-        """Check the disk."""
+        """Check whether the disk is full."""
         figures = self.stores.figures()
         self._store_full = bool(figures.get("full"))
         if self._in_cluster or "full" in figures:  # Otherwise this process stores nothing on disk.

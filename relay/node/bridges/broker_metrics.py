@@ -11,7 +11,10 @@ from relay.bridges.brokers.reconnect import ReconnectingService
 
 
 class BrokerCollector(Collector):
-    """Collects the ``relay_<what>_…`` metrics of ``routes``, labelled by broker kind and route name."""
+    """Collects the metrics of broker connections (``routes``), labelled by broker kind and route name.
+
+    ``what`` is part of each metric's name. For example, ``bus`` gives ``relay_bus_up``.
+    """
 
     def __init__(self, what: str, routes: Sequence[ReconnectingService]) -> None:
         self._what = what

@@ -1,4 +1,8 @@
-"""Connects the broker sources and sinks of the ``bridges`` section to the core."""
+"""Connects the broker sources and sinks of the ``bridges`` section to the core.
+
+A source imports messages from an external broker, and a sink exports messages to one. Outgoing messages wait in a
+stored queue, the sink's outbox, until the broker accepts them.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +42,8 @@ from relay.wire.message import Message
 class BridgeService(NodeService):
     """Imports messages from external brokers and exports messages to them.
 
-    With several workers, the primary worker owns the connections and outboxes. The others forward their publications to
-    it.
+    With several workers, the primary worker owns the connections and outboxes. The other workers forward their
+    publications to the primary worker.
     """
 
     def __init__(self, node: NodeServices) -> None:
@@ -143,7 +147,7 @@ class BridgeService(NodeService):
                 source.startService()
 
     def drain(self) -> Deferred[None]:
-        """Stop consuming from brokers. Other nodes take over, or this node resumes after a restart."""
+        """Stop consuming from brokers. The remaining messages go to other nodes, or to this node after it restarts."""
         return _stop(self._sources)
 
     def stopService(self) -> Deferred[None]:

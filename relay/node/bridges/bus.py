@@ -22,11 +22,14 @@ from relay.node.service import NodeService, NodeServices
 
 TOLD_S: Final = 0.5
 FEATURE: Final = "nodes-by-bus"
-"""Feature name in the welcome frame: the nodes share messages and presence, but no stored data."""
+"""The feature name that is announced to clients in the handshake response (welcome).
+
+It tells them that the nodes share messages and presence, but no stored data.
+"""
 
 
 class BusService(LeaderlessStatus, NodeService):
-    """Links this node to the others on a broker. Runs when the ``bus`` section is configured."""
+    """Links this node to other nodes through a message broker. Runs when the ``bus`` section is configured."""
 
     together = "are on a bus"
 

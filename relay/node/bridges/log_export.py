@@ -40,7 +40,7 @@ class LogExportService(NodeService):
         globalLogPublisher.addObserver(cast(ILogObserver, self._observe))
 
     def startService(self) -> None:
-        """Identify this process to the collector."""
+        """Set the attributes that identify this process to the OpenTelemetry collector."""
         super().startService()
         if self._otlp is not None:
             node_id, place = self._node[CoreService].node_id, self._node.place

@@ -33,7 +33,8 @@ class RedisStorageService(NodeService):
     Attributes:
         client: The client for the Redis server or cluster.
         names: The prefix of all Redis keys.
-        history: The history store. None in a cluster or mesh, where its publications would not reach other nodes.
+        history: The history store. It is None in a cluster or mesh, because publications stored in Redis would not
+            reach the other nodes there.
         presence: The store of last-seen times, which also writes to the node's own store.
     """
 
@@ -53,8 +54,9 @@ class RedisStorageService(NodeService):
     def problems(self) -> Iterator[Problem]:
         """Report that Redis is unreachable or rejects writes.
 
-        The node is unready only until it first connects, which stops the rollout of a wrong configuration. A later
-        outage affects all nodes alike, and they can still serve their own clients.
+        The node is unready until its first successful connection, so that a rolling deployment stops if the Redis
+        settings are wrong. A later outage does not make the node unready. Such an outage affects all nodes equally, and
+        each node can still serve its own clients.
         """
         unready = self.history is not None and not self.client.has_connected
         if error := self.client.error:
@@ -76,7 +78,7 @@ class RedisStorageService(NodeService):
 
 
 def client_for(config: Redis, reactor: Any, writes: bool = True) -> RedisClient:
-    """Create the client for the ``redis`` section. If it never ``writes``, ``address`` may name a replica."""
+    """Create the client for the ``redis`` section. If ``writes`` is false, the server may be a read-only replica."""
     kind, *words = endpoint_words(config.address)
     if kind == "unix":
         kind, words = "tcp", []

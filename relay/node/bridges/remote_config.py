@@ -1,9 +1,11 @@
 """Loads the configuration from a key in etcd, Consul or Nacos (``registry.config_key``).
 
-The key is read at start-up and every ``look_s`` seconds, and copied to a file in the data directory. That copy is
-loaded as a layer below the node's own configuration file. If the node rejects it, the previous copy is restored.
+The key is read at start-up and then every ``registry.look_s`` seconds. Its value is copied to a file in the data
+directory. That copy is merged with the node's own configuration file, whose settings take precedence. If the merged
+configuration is invalid, the previous copy is restored.
 
-A node that has fetched the key once can therefore start without the registry, and an invalid value cannot stop it.
+A node that has fetched the key once can therefore start without the registry, and an invalid value in the key does not
+keep the node from running.
 """
 
 from __future__ import annotations
@@ -52,7 +54,10 @@ class RemoteConfig:
         return self._copy.exists()
 
     async def follow(self) -> None:
-        """Poll the key once, logging an invalid configuration. Raise ``Unavailable`` if it cannot be fetched."""
+        """Fetch the key and apply it, or log an error if it is invalid.
+
+        Raise ``Unavailable`` if it cannot be fetched.
+        """
         try:
             await self.take()
         except ConfigError as error:

@@ -25,20 +25,23 @@ if TYPE_CHECKING:
 class TracingService(NodeService):
     """Records and exports spans if the ``tracing`` section is configured.
 
-    OpenTelemetry is not imported otherwise.
+    Without that section, OpenTelemetry is not imported.
     """
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._config: Tracing | None = None
         self._pipelines: list[OtlpPipeline] = []
-        """The export pipelines, with the current one last. Earlier ones are retained for their counters."""
+        """The export pipelines.
+
+        The last one is in use, and the earlier ones are kept so that their counts are not lost.
+        """
         self._spans: SpanRecorder | None = None
         self._ending: list[Deferred[None]] = []
         self.collectors = (SpanCollector(self),)
 
     def startService(self) -> None:
-        """Start tracing. All of the node's procedures are registered by now."""
+        """Start tracing. All of the node's procedures have been registered when this is called."""
         super().startService()
         self._use(self._node.config.tracing)
 

@@ -24,7 +24,7 @@ ONLY: Final = {
     "jetstream": ("nats",), "start": ("kafka", "nats"), "credentials": ("nats",), "first": ("nats",),
     "queue_type": ("rabbitmq",), "headers": ("kafka",),
 }  # fmt: skip
-"""Settings that apply to some kinds of broker only."""
+"""The settings that only some kinds of broker support."""
 
 
 def problems(config: Config) -> Iterator[str]:

@@ -1,7 +1,8 @@
 """Runs the checks that go beyond a single setting: conflicts, missing files or packages, and unsafe combinations.
 
-Each section's checks are in a module of their own, and yield one message per problem. The module for an optional
-feature is imported only if that feature is configured. No check opens a port, makes a request or starts anything.
+The checks for each section are in a separate module. Each check yields one message per problem. The module for an
+optional feature is imported only if that feature is configured. No check opens a port, makes a request or starts
+anything.
 """
 
 from __future__ import annotations
@@ -92,7 +93,10 @@ def _teleport_servers(config: Config) -> Iterator[str]:
 
 
 def _standby_listeners(config: Config) -> Iterator[str]:
-    """Check that the names are unique. A standby listener that has been started is also in ``listeners``."""
+    """Check that no standby listener has the name of a different listener.
+
+    A standby listener that has been started also appears in ``listeners``, which is not a conflict.
+    """
     known = {each.label: each for each in config.listeners}
     for index, listener in enumerate(config.standby_listeners):
         if known.setdefault(listener.label, listener) != listener:

@@ -35,9 +35,9 @@ from relay.util.extras import install_hint
 from relay.wire.names import check_name
 
 OWN_PATHS: Final = ("/", "/healthz", "/readyz", "/metrics", "/relay.js", "/relay-queues.js")
-"""Paths that the HTTP server uses, so that they are not available for WebSocket."""
+"""The paths that the HTTP server itself uses. They cannot be used as the WebSocket path."""
 Place = tuple[str, str, str]
-"""Kind, port and interface of an address."""
+"""An address as a tuple: its kind (such as ``tcp``), port and interface."""
 
 
 def check_listeners(config: Config) -> Iterator[str]:
@@ -104,7 +104,10 @@ def _both_versions() -> bool:
 
 
 def _covered(path: str, address: str, mine: Place, places: dict[Place, int]) -> Iterator[str]:
-    """Report listeners that overlap because one binds all interfaces. ``tcp6`` also covers the IPv4 addresses."""
+    """Report listeners that conflict because they have the same port and one of them binds all interfaces.
+
+    A ``tcp6`` listener on all interfaces also binds the IPv4 addresses.
+    """
     kind, port, interface = mine
     if {kind, *(each[0] for each in places)} >= {"tcp", "tcp6"} and not _both_versions():
         return
@@ -193,7 +196,10 @@ def _spoken(listener: Listener, path: str) -> Iterator[str]:
 
 
 def _dialects(listener: Listener, path: str) -> Iterator[str]:
-    """Check the subsections that apply only if their protocol is enabled."""
+    """Check the subsections for individual protocols, such as ``cable``.
+
+    Each may be set only if its protocol is enabled.
+    """
     plain = Listener(address=listener.address)
     for name in ("due", "teleport", CABLE, "fabrica", JANUS):
         if getattr(listener, name) != getattr(plain, name) and name not in listener.protocols:

@@ -17,7 +17,10 @@ _WILDCARDS: Final = {">": "**", "#": "**", "+": "*"}
 
 
 def foreign_wildcards(value: object, path: Path = (), is_pattern: bool = False) -> Iterator[str]:
-    """Yield a warning for each such pattern in ``value``, which is a configuration or the part of it at ``path``."""
+    """Yield a warning for each pattern in ``value`` that uses another system's wildcards.
+
+    ``value`` is either the whole configuration or the part of it at ``path``.
+    """
     if isinstance(value, msgspec.Struct):
         for name in value.__struct_fields__:
             holds_patterns = isinstance(value, Permit) or name in PATTERN_SETTINGS
@@ -33,7 +36,7 @@ def foreign_wildcards(value: object, path: Path = (), is_pattern: bool = False) 
 
 
 def _meant(pattern: str) -> str:
-    """Translate a NATS, AMQP, MQTT or shell pattern. Return "" if it has none of their wildcards."""
+    """Translate a NATS, AMQP, MQTT or shell pattern to relay's syntax. Return "" if it has no such wildcards."""
     if not any(re.search(r"(^|[:/])[>#+]($|[:/])|[^*]\*|\*[^*]", each) for each in pattern.split(".")):
         return ""
     segments = [_WILDCARDS.get(each, each) for each in re.split("[.:/]", pattern)]

@@ -1,7 +1,7 @@
 """Preflight checks of the host: ports that are in use and directories that are not writable.
 
-They run before start-up, while errors can still reach the terminal, and in ``relay config check``. This module also
-implements ``--port``, which moves a listener to another port.
+The checks run before start-up, while errors can still be printed to the terminal. ``relay config check`` runs them too.
+This module also implements ``--port``, which moves a listener to another port.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ log = Logger(namespace="relay.node.advice")
 
 
 def advise(config: Config, path: str | None = None) -> None:
-    """Log each note about ``config``, and about the file at ``path`` from which it was read."""
+    """Log the warnings and hints about ``config``, and about the file at ``path`` from which it was read."""
     try:
         for sentence in file_notes(path) if path else ():
             log.warn("{path}: {sentence}", path=path, sentence=sentence)
@@ -42,7 +42,7 @@ def advise(config: Config, path: str | None = None) -> None:
 
 
 def notes(config: Config) -> Iterator[tuple[str, bool]]:
-    """Yield each note's text, with True for a warning or False for information."""
+    """Yield ``(text, is_warning)`` for each remark about ``config``. A remark that is not a warning is only a hint."""
     for sentence in _refused(config):
         yield sentence, True
     if _proofs(config):
@@ -59,7 +59,7 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
 def _refused(config: Config) -> Iterator[str]:
     """Warn if configuring another authentication method has implicitly turned off anonymous access.
 
-    Anonymous access is otherwise on by default.
+    Without another method, anonymous access is on by default.
     """
     auth = config.auth
     if any(each.anonymous is not None for each in config.listeners):
@@ -78,7 +78,10 @@ def _refused(config: Config) -> Iterator[str]:
 
 
 def anonymous_name_warnings(config: Config, authenticator: str) -> Iterator[str]:
-    """Warn if ``authenticator`` is the only reason why anonymous clients cannot give a user name."""
+    """Warn that anonymous clients can no longer give a user name, because ``authenticator`` now authenticates users.
+
+    There is no warning for a listener on which the ``names`` setting is set explicitly.
+    """
     settings = {each.label: anonymous_on(config, each) for each in config.listeners}
     affected = [label for label, each in settings.items() if each.enabled and each.names is None]
     if affected:
@@ -115,9 +118,9 @@ def _proofs(config: Config) -> list[str]:
 
 
 def _proxies(config: Config) -> Iterator[str]:
-    """Warn that clients behind a local proxy appear to be local.
+    """Warn that a proxy on the same host can make remote clients appear to be local.
 
-    This happens unless the proxy forwards the client's Host header or address.
+    That happens unless the proxy forwards the client's Host header or address.
     """
     exposed = [each.label for each in config.listeners if _may_be_proxied(each, anonymous_on(config, each).enabled)]
     if _proofs(config) and exposed:
@@ -133,7 +136,8 @@ def _proxies(config: Config) -> Iterator[str]:
 def _may_be_proxied(listener: Listener, anonymous: bool) -> bool:
     """Return whether this local listener might be exposed by a proxy that relay does not know about.
 
-    If the listener allows ``anonymous`` sessions, all protocols are considered. Otherwise only HTTP-based ones are.
+    ``anonymous`` is true if the listener allows anonymous sessions. If it is false, the result is true only for a
+    listener that serves HTTP or WebSocket.
     """
     if listener.protocols == ("proxy",):
         return False

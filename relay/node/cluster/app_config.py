@@ -2,13 +2,14 @@
 
 Procedures:
     put(name, text, format, revision): Parses and stores the text, or rejects it. Returns the new revision.
-    get(name): Returns name, revision, format, text and ``value``, the parsed text as JSON.
+    get(name): Returns the entry's name, revision, format and text, and the parsed text as JSON in ``value``.
     watch(name): Streams the result of ``get`` now and after each change. Revision 0 means that the entry does
         not exist. A slow client skips to the latest revision.
     delete(name): Returns whether the entry existed.
 
-Entries are stored under the key ``relay.config.REALM/NAME``. In addition to permission to call the procedure, reading
-requires ``subscribe`` and writing requires ``publish`` on ``config.NAME``.
+Entries are stored under the key ``relay.config.REALM/NAME``. A client needs permission to call the procedure. It also
+needs the ``subscribe`` permission on ``config.NAME`` to read an entry, and the ``publish`` permission on that name to
+write it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ from relay.wire.names import check_name
 PREFIX: Final = "$config"
 KEYS: Final = "relay.config."
 TEXT_LETTERS_MAX: Final = 65_536
-"""The text and its parsed value together must also fit in ``cluster.keys.value_bytes_max``."""
+"""The maximum length of an entry's text.
+
+The text plus its parsed value must also fit within ``cluster.keys.value_bytes_max``.
+"""
 _PARSE_ERRORS: Final = (
     ValueError, TypeError, OverflowError, RecursionError, SyntaxError, yaml.YAMLError, errors.ConfigError,
 )  # fmt: skip
@@ -105,7 +109,8 @@ class AppConfig:
     """Implements the ``$config`` procedures.
 
     Args:
-        aside: Runs a function in a thread. Parsing a long YAML text can take longer than the Raft election timeout.
+        aside: Runs a function in a thread. It is used for parsing, because a long YAML text could otherwise block the
+            reactor for longer than the Raft election timeout.
     """
 
     def __init__(self, keys: KeyValueClient, aside: Callable[..., Awaitable[bytes]]) -> None:

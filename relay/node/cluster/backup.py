@@ -4,9 +4,10 @@
     read      backup, offset ─▶ bytes      the next part of the file (``relay.store.backup_file``); empty at the end
     cancel    backup
 
-The caller sets the pace, and the node holds one part in memory at a time. These procedures expose the data of all
-realms, so they have their own prefix instead of sharing the permission for ``$raft``, and only sessions of the realm
-``default`` may call them.
+The caller requests one part after another, so the node holds only one part in memory at a time.
+
+These procedures expose the data of all realms (tenants). They therefore have their own prefix, so that permission to
+call ``$raft.…`` does not include them. Only sessions in the realm ``default`` may call them.
 """
 
 from __future__ import annotations
@@ -36,10 +37,14 @@ if TYPE_CHECKING:
 PREFIX: Final = "$backup"
 BACKUPS_MAX: Final = 2
 IDLE_S: Final = 60.0
-"""A backup is abandoned if its caller has not read for this long."""
+"""A backup is abandoned if its caller does not call ``read`` for this many seconds."""
 READ_BYTES: Final = 262_144
 LOG_BYTES_MAX: Final = 4 << 30
-"""The default limit on the SQLite WALs, which grow by whatever the node stores during a backup."""
+"""The default limit on the total size of SQLite's write-ahead logs during a backup.
+
+While a backup is in progress, the logs grow with everything that the node stores. The backup fails if they exceed the
+limit.
+"""
 
 
 class BackupRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -49,7 +54,10 @@ class BackupRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def key_records(state: KeyValueState) -> list[KeyRecord]:
-    """Return the keys that belong in a backup. Leases and elections do not outlive their cluster."""
+    """Return the key-value pairs that belong in a backup.
+
+    Keys that belong to a lease or an election are omitted, because they are meaningless in another cluster.
+    """
     return [
         KeyRecord(pair.key, pair.value)
         for pair in state.keys.pairs()
@@ -67,8 +75,8 @@ def origin_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords], cluster
 def records_of(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords]) -> Iterator[Record]:
     """Yield a backup's records.
 
-    Keys come first, so that a restore applies revocations as early as possible. Sessions come last, because their
-    positions refer to the histories of all Raft groups.
+    Keys come first, because they include the revoked tokens, which a restore should apply as early as possible.
+    Sessions come last, because a session's read positions can refer to histories in any Raft group.
     """
     yield from keys
     for each in stores:
@@ -123,9 +131,10 @@ class BackupProcedures:
     """Implements the ``$backup`` procedures.
 
     Args:
-        own_keys: Returns keys that the cluster may lack, such as revocations from before it existed.
-        stores: Returns the paths of the SQLite files to back up. Unless its argument is true, it first waits until they
-            have every acknowledged write.
+        own_keys: Returns this node's keys that the cluster may not have, such as tokens that were revoked before the
+            cluster was created.
+        stores: Returns the paths of the SQLite files to back up. It takes one argument, ``stale``. If that is false, it
+            first waits until the files contain every acknowledged write.
         in_thread: Runs a blocking function in another thread.
         now_s: Returns the Unix time.
     """
@@ -153,7 +162,7 @@ class BackupProcedures:
 
     @app.pull
     async def start(self, stale: bool = False, log_bytes_max: int = LOG_BYTES_MAX) -> dict[str, object]:
-        """Start a backup. With ``stale``, use what this node has, even if it cannot reach a majority."""
+        """Start a backup. If ``stale`` is true, use this node's data as it is, even if the node has no quorum."""
         if len(self._open) + self._starting >= BACKUPS_MAX:
             raise errors.Full(f"this node is already serving {BACKUPS_MAX} backups; try again later")
         self._starting += 1
@@ -174,7 +183,7 @@ class BackupProcedures:
 
     @app.pull
     async def read(self, backup: str, offset: int) -> bytes:
-        """Return the next part of a backup. The backup ends after an empty part or an error."""
+        """Return the next part of a backup. An empty part means that the backup is complete. An error also ends it."""
         if backup not in self._open:
             raise errors.NotFound(f"this node has no such backup, or it was idle for {IDLE_S:.0f} s; start it again")
         stream, timeout = self._open[backup]

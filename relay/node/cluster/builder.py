@@ -41,7 +41,10 @@ MEMBER_DIRECTORY: Final = "member"
 LOG_DIRECTORY: Final = "log"
 SNAPSHOT_DIRECTORY: Final = "snapshots"
 CACHED_S: Final = 5.0
-"""Log entries stay cached for one to two times this long, by which time they have been applied and replicated."""
+"""The interval at which the cache of log entries is aged.
+
+An entry stays cached for between one and two intervals, which is normally enough for it to be applied and replicated.
+"""
 EXIT_STATUS_REFUSED: Final = 1
 
 
@@ -49,7 +52,8 @@ def new_member(config: Cluster, data: Path) -> tuple[Cluster, Path]:
     """Prepare a non-voting member for this run.
 
     Returns:
-        The ``cluster`` section with a random node number, and the member's emptied directory.
+        A copy of the ``cluster`` section with a random node number, and the path of the member's data directory, which
+        has been emptied.
 
     Raises:
         ConfigError: If the directory is in use or cannot be prepared.
@@ -102,7 +106,7 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
     """Open the log and snapshots in ``directory`` and create their threads.
 
     Raises:
-        ConfigError: If the files are inaccessible, corrupt or rolled back.
+        ConfigError: If the files are inaccessible or corrupt, or have been replaced by an older copy.
     """
     options = LogOptions(
         segments_max=config.log_bytes_max // LogOptions().segment_bytes,

@@ -1,11 +1,16 @@
-"""Imports staged data into the cluster: a formerly standalone node's histories and queues, or a backup.
+"""Imports existing data into the cluster: a backup, or the histories and queues of a formerly standalone node.
 
-A *planned* import is one that the node announced when the cluster was founded (``relay.cluster.slots.import_plan``).
-The cluster waits for it, and the data keeps its order and offsets. A node that joins a running cluster appends its data
-to the cluster's instead, while clients are being served. A backup is never merged in this way.
+The data is first *staged*, which means that it is placed in the node's cluster directory. It is then imported in one of
+two ways:
 
-Each Raft group records which records it has (``relay.store.sqlite.replica.imports``), so every write can be retried,
-and an import that was interrupted continues at the next start.
+- A node that founds a cluster announces its staged data (``relay.cluster.slots.import_plan``). This is a *planned*
+  import. The cluster does not serve histories and queues until the import has finished, so the data keeps its order and
+  offsets.
+- A node that joins a running cluster appends its data to the cluster's data while clients are being served. A backup
+  cannot be imported in this way.
+
+Each Raft group remembers how many of the imported records it has stored (``relay.store.sqlite.replica.imports``). Every
+write can therefore be retried safely, and an interrupted import continues when the node next starts.
 """
 
 from __future__ import annotations
@@ -56,7 +61,7 @@ RETRY_S: Final = 1.0
 POLL_S: Final = 0.1
 """The interval between checks of whether the import can start."""
 BATCH_BYTES: Final = 1_048_576
-"""How much is read, and then stored, at a time."""
+"""The size of the batches in which records are read and stored."""
 PROGRESS_S: Final = 1.0
 """The shortest interval between progress reports to the other nodes."""
 
@@ -93,7 +98,11 @@ class DataImport:
         self._obstacle = ""
 
     def start(self, keys: KeyValueClient, level: FeatureLevel, own_keys: Sequence[KeyRecord] = ()) -> None:
-        """Start the import. ``own_keys`` are written first, unless the cluster has them, even if nothing is staged."""
+        """Start the import.
+
+        First, each key in ``own_keys`` is written unless the cluster already has it. This happens even if no data is
+        staged.
+        """
         self._keys = keys
         self._task = Deferred.fromCoroutine(self._run(keys, level, own_keys))
         self._task.addErrback(self._failed)
@@ -105,7 +114,7 @@ class DataImport:
             self._task.cancel()
 
     def problems(self) -> Iterator[Problem]:
-        """Yield the import that the cluster is waiting for, or else this node's own unfinished import."""
+        """Yield a problem while the cluster is waiting for an import, or while this node's own import is unfinished."""
         obstacle = f"; {self._obstacle}" if self._obstacle else ""
         if self._keys is not None and self._slots.importing:
             node, state = next(iter(unfinished(self._keys).items()), (0, None))
@@ -148,7 +157,7 @@ class DataImport:
     async def _import(
         self, keys: KeyValueClient, level: FeatureLevel, staged: StagedData, origin: Origin, plan: PlannedImport | None
     ) -> None:
-        """Store all records. ``plan`` is None if the cluster is already serving clients."""
+        """Store all staged records in the cluster. ``plan`` is None if the cluster is already serving clients."""
         self._obstacle = "waiting until every node is running and has been upgraded"
         await self._until(lambda: level.allows(LEVEL_1))
         self._obstacle = ""
@@ -177,7 +186,10 @@ class DataImport:
     async def _store(
         self, keys: KeyValueClient, command: ImportRecords, batch: list[Sized], stored: dict[int, int]
     ) -> None:
-        """Store a batch, skipping what the groups had before this run according to ``stored``."""
+        """Store a batch of records, skipping those that were stored before the node restarted.
+
+        ``stored`` maps each Raft group to the position of the last record that it already had.
+        """
         by_slot: dict[SlotGroup, list[tuple[tuple[int, SlotRecord], int]]] = {}
         pairs = []
         for (position, record), size in batch:
@@ -198,7 +210,8 @@ class DataImport:
         await gatherResults([Deferred.fromCoroutine(send(slot)) for slot in by_slot], consumeErrors=True)
 
     async def _send(self, slot: SlotGroup, command: ImportRecords) -> int:
-        """Store a command, and return the position of the last record that the group has."""
+        """Commit a command in the Raft group ``slot``, and return the position of the last record that the group has.
+        """
         entry = await self._retry(lambda: told(lambda done: slot.line.send(command, done)))
         return int(entry.result.position)
 
@@ -217,7 +230,11 @@ class DataImport:
             await self._retry(partial(put, piece))
 
     async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Repeat ``attempt`` until it succeeds. Nothing is skipped: a limit holds the import up until it is raised."""
+        """Repeat ``attempt`` until it succeeds.
+
+        No data is ever skipped. If a write exceeds a configured limit, the import waits until an operator raises that
+        limit.
+        """
         while True:
             try:
                 result = await attempt()
@@ -260,7 +277,7 @@ def _next_batch(records: Iterator[tuple[int, Record]]) -> list[Sized]:
 
 
 def _routing_key(record: SlotRecord) -> tuple[str, str]:
-    """Return the realm and the name that determine a record's slot."""
+    """Return the realm and name that determine which shard (slot) stores a record."""
     if isinstance(record, SessionRecord):
         _, realm, user, device = record.owner
         return realm, f"{user}\0{device}"
@@ -268,9 +285,12 @@ def _routing_key(record: SlotRecord) -> tuple[str, str]:
 
 
 def _renewed(records: Iterable[Record], nonce: int) -> Iterator[Record]:
-    """Give histories new epochs and skip queue numbers, because clients may have seen more than the backup has.
+    """Yield the records of a backup, changed so that clients cannot confuse new data with data that was lost.
 
-    The positions of stored sessions, which a backup lists after all histories, move to the new epochs.
+    Clients may have received messages that were stored after the backup was made, and the restored cluster would assign
+    their offsets and numbers again. Each history therefore gets a new epoch (the ID within which its offsets are
+    valid), and each queue's message numbers jump ahead. The read positions of stored sessions are updated to the new
+    epochs. That is possible because a backup lists sessions after all histories.
     """
     histories: dict[tuple[str, str, str], tuple[str, int]] = {}
 

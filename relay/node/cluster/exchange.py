@@ -18,13 +18,13 @@ from relay.node.service import NodeServices
 class NodeConnector:
     """Builds the message exchange between this node's clients and those of other nodes.
 
-    The caller has two duties. It must pass the data received by ``links`` to the exchange, and its ``collaborators``
-    method must call ``extend``.
+    ``links`` is the transport to the other nodes. The service that creates this object must pass the data that
+    ``links`` receives to the exchange. That service must also call ``extend`` from its ``collaborators`` method.
 
     Args:
         number: This node's number on the links.
-        boot: Identifies this run of the node.
-        features: Feature names to add to every welcome frame.
+        boot: A number that is different each time the node starts.
+        features: Feature names to announce to clients in the handshake response (welcome).
     """
 
     def __init__(

@@ -4,8 +4,9 @@
                                      ▲                                                  │
                                      └──── a leader is known again ◀── no majority ◀────┘
 
-A node that cannot reach a majority counts as working for ``cluster.unready_after_s``, also after it starts. This hides
-elections, and lets a supervisor start the nodes one by one and wait for each to be ready.
+A node that cannot reach a majority of the voters still reports itself as ready for ``cluster.unready_after_s`` seconds.
+An ordinary leader election therefore does not make it unready. The same grace period applies after start-up, so a
+process supervisor can start the nodes one at a time and wait for each to become ready.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ if TYPE_CHECKING:
 
 
 class ClusterHealth:
-    """Reports the ``majority``, ``removed`` and ``catching-up`` problems, and ``divergence`` of the key-value store.
+    """Reports problems with this node's membership in the cluster.
+
+    The kinds of problem are ``majority`` (no quorum), ``removed``, ``catching-up`` and ``divergence`` (the local
+    key-value store has writes that the leader lacks).
 
     Call ``poll`` periodically.
 
@@ -58,7 +62,7 @@ class ClusterHealth:
         self._confirming: set[int] = set()
 
     def poll(self) -> None:
-        """Record which groups have no leader, and ask the leaders whether this node has caught up."""
+        """Record which Raft groups have no leader, and ask the leaders whether this node has caught up."""
         groups, now = self._groups(), self._now_s()
         leaderless = [FIRST] if groups is None else [each.number for each in groups.groups.values() if not each.leader]
         self._leaderless_since = {number: self._leaderless_since.get(number, now) for number in leaderless}
@@ -132,5 +136,8 @@ class ClusterHealth:
         return bool(group.leader) or 2 * len(voters & {self._node, *self._linked()}) > len(voters)
 
     def _confirmation_ended(self, number: int, error: RelayError | None) -> None:
-        """Allow another attempt at the next poll. On success, the slot group has set its ``caught_up``."""
+        """Finish a check of whether Raft group ``number`` has caught up, so that ``poll`` can start another if needed.
+
+        If the check succeeded, the group has already set its own ``caught_up`` attribute.
+        """
         self._confirming.discard(number)

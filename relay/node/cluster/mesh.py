@@ -78,7 +78,10 @@ class MeshService(NodeService):
         return None if self._port is None else self._port.stopListening()
 
     def _listen(self) -> Any:
-        """Listen on ``mesh.listen``, or by default on ``PORT`` or any free port. Raise ``ConfigError`` on failure."""
+        """Listen on ``mesh.listen``. If that is not set, use ``PORT``, or any free port if ``PORT`` is taken.
+
+        Raises ``ConfigError`` on failure.
+        """
         wanted = self._section.listen
         found = self._try(wanted or f"tcp:{PORT}")
         if isinstance(found, Failure) and not wanted:

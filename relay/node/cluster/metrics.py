@@ -1,8 +1,8 @@
 """Prometheus collectors for the ``relay_cluster_`` metrics: Raft groups, the log, links and messages between nodes.
 
-The collectors keep no state; they read the running services at scrape time. Totals cover all Raft groups. Per-group
-series are limited to ``cluster.metrics_groups_max`` groups, those with the lowest numbers. Every scrape therefore
-reports the same groups, which matters because series that come and go break rates and alerts.
+The collectors keep no state; they read the running services at scrape time. Totals cover all Raft groups. Separate
+series are reported for at most ``cluster.metrics_groups_max`` groups. Series that appear and disappear would break
+rates and alerts, so every scrape reports the same groups: those with the lowest numbers.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ BY_PEER: Final[tuple[tuple[ByPeer, str, str, Callable[[PeerNode], int]], ...]] =
 
 
 class ClusterCollector(Collector):
-    """Collects the metrics of Raft groups, links and the log. ``groups()`` is None until the groups have started."""
+    """Collects the metrics of Raft groups, links and the log. ``groups()`` returns None until Raft has started."""
 
     def __init__(
         self, groups: Callable[[], MultiRaft | None], transport: TcpTransport, log: WriteAheadLog, groups_max: int
@@ -64,7 +64,7 @@ class ClusterCollector(Collector):
         self._groups_max = groups_max
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the metric families. Those about groups are left out until the groups have started."""
+        """Yield the metric families. The families about Raft groups are omitted until those groups have started."""
         groups = self._groups()
         yield GaugeMetricFamily(
             "relay_cluster_begun", "1 once this node takes part in its groups.", value=groups is not None

@@ -1,9 +1,12 @@
 """Prepares a stopped node's data directory to found a new cluster, from a backup or from the node's own replicas.
 
-Both end with a backup file staged in an otherwise empty cluster directory, which the new cluster then imports
-(``relay.node.cluster.data_import``). A survivor does not simply declare itself the only voter of the old cluster,
-because the lost majority may have acknowledged writes that it never received. Their offsets would be assigned again
-under the same epochs, and a lost node that came back would have a conflicting log.
+In both cases, the result is a cluster directory that contains nothing but a backup file. The new cluster imports that
+file when it starts (``relay.node.cluster.data_import``).
+
+When a majority of the nodes is lost, it would be simpler for a surviving node to declare itself the only voter of the
+old cluster, but that is unsafe. The lost nodes may have acknowledged writes that the survivor never received. The
+survivor would assign the same history offsets to different messages, and clients could not detect that. If a lost node
+came back, its log would also conflict with the survivor's.
 """
 
 from __future__ import annotations
@@ -49,10 +52,10 @@ from relay.store.wal.writer import GroupWrite
 REPLACED_SUFFIX: Final = ".replaced"
 COPY_BYTES: Final = 1_048_576
 REPLAY_BYTES: Final = 4_194_304
-"""The size of the log entries that are applied at a time."""
+"""How many bytes of log entries are applied at a time."""
 
 Progress = Callable[[str, int, int], object]
-"""Called with the name of a step, the bytes done and the bytes expected."""
+"""A progress callback. It receives the name of the current step, the amount done and the total amount expected."""
 
 
 def stage_backup(backup: str, data: str, progress: Progress) -> tuple[Origin, Contents]:
@@ -81,11 +84,11 @@ def stage_backup(backup: str, data: str, progress: Progress) -> tuple[Origin, Co
 
 
 def recover(data: str, progress: Progress) -> tuple[Contents, Path | None]:
-    """Replace a stopped node's cluster directory with a new one in which its data is staged.
+    """Replace a stopped node's cluster directory with a new one that holds the node's data as a backup to import.
 
     Returns:
-        What was recovered, and the new name of the old directory. The name is None if an earlier, interrupted run has
-        already renamed it.
+        A summary of the recovered data, and the path to which the old directory was renamed. The path is None if an
+        earlier, interrupted run has already renamed the directory.
     """
     old, new = Path(data) / CLUSTER_DIRECTORY, Path(data) / RECOVERING_DIRECTORY
     staged, files = new / SLOTS_DIRECTORY / RESTORE, OsFileSystem()
@@ -107,7 +110,10 @@ def recover(data: str, progress: Progress) -> tuple[Contents, Path | None]:
 
 
 def _open_stores(directory: Path, locked: ExitStack) -> RaftStores:
-    """Open the log and snapshots. The log's lock fails if the node is running, and keeps it from starting."""
+    """Open the Raft log and the snapshots.
+
+    Opening the log locks it. This fails if the node is running, and keeps the node from starting during the recovery.
+    """
     if not (directory / LOG_DIRECTORY).is_dir():
         raise ConfigError(f"{directory} has no Raft log, so there is nothing to recover")
     if (staged := StagedData.find(str(directory / SLOTS_DIRECTORY))) is not None:
@@ -126,7 +132,8 @@ def _open_stores(directory: Path, locked: ExitStack) -> RaftStores:
 
 
 def _write_backup(directory: Path, stores: RaftStores, target: Path, progress: Progress) -> None:
-    """Bring copies of the node's replicas up to date with its log, and write them to ``target`` as a backup."""
+    """Copy the node's replicas, apply the rest of the Raft log to the copies, and write them to ``target`` as a backup.
+    """
     assert isinstance(stores.log, WriteAheadLog)
     machine = KeyValueMachine()
     for entries in _replay(stores, GROUP, machine):

@@ -61,9 +61,15 @@ log = Logger(namespace="relay.parts")
 ENVELOPE_BYTES: Final = 1024
 """The maximum overhead of a command that carries one last value (retained message). Names have up to 255 bytes."""
 LEVEL_POLL_S: Final = 0.1
-"""The interval at which the feature level is checked. It is short because a new cluster also starts at level 0."""
+"""The interval between checks of the feature level, which tells what all nodes of the cluster support.
+
+The interval is short because a new cluster starts at level 0, and cannot use newer features until the level has been
+raised.
+"""
 LEAVE_S: Final = 2.0
-"""The timeout for each handover step at shutdown. Anything not handed over is released when the node's lease expires.
+"""The timeout for each step of handing this node's work over to other nodes at shutdown.
+
+Anything that is not handed over in time is released when the node's lease expires.
 """
 
 
@@ -159,8 +165,9 @@ class ClusterNodeService(NodeService):
     def _expected(self) -> list[int]:
         """Return the nodes that this node must wait for at start-up before it serves clients.
 
-        A non-voting member does not know about revoked tokens until it has joined the cluster. Until then, it returns
-        its own node number, which keeps clients waiting for however long the join takes.
+        A non-voting member must not serve clients before it has joined the cluster, because it does not know yet which
+        tokens are revoked. Until it has joined, this method returns the member's own node number. The member thus waits
+        for itself, for as long as joining takes.
         """
         section, dialers = self._service.config, self._service.message_links.dialers
         if section.is_member:
@@ -204,18 +211,18 @@ class ClusterNodeService(NodeService):
         return [] if store.kind == "memory" else [str(Path(self._config.data) / store.file)]
 
     def tick(self, now_s: float) -> None:
-        """Check this node's standing in the cluster."""
+        """Check whether the Raft groups have leaders, and whether this node has caught up with them."""
         self._health.poll()
 
     def problems(self) -> Iterator[Problem]:
-        """Yield this node's problems as a part of the cluster."""
+        """Yield this node's problems with cluster membership, its clock and the replicated stores."""
         yield from self._health.problems()
         yield from self._service.clock.problems()
         if self.stores is not None:
             yield from self.stores.problems()
 
     def history_catalogs(self) -> Iterator[IHistoryCatalog]:
-        """Yield this node's parts of the cluster's histories."""
+        """Yield the stores of cluster histories that are on this node."""
         if self.stores is not None:
             yield from self.stores.catalogs()
 
@@ -244,9 +251,9 @@ class ClusterNodeService(NodeService):
         return cluster_seen(self._service, self._api, self.exchange, self._routes)
 
     def members(self) -> Iterable[int]:
-        """Return the numbers of the permanent nodes.
+        """Return the numbers of the permanent nodes, which excludes non-voting members that joined on their own.
 
-        They come from the Raft log, or from the configuration while the node is starting.
+        The numbers come from the Raft log, or from the configuration while the node is starting.
         """
         if self._api.keys is None:
             return [each.node for each in self._service.config.peers]
@@ -258,7 +265,10 @@ class ClusterNodeService(NodeService):
         return 0 if self._api.keys is None else self._api.keys.group.leader
 
     async def hand_over(self, node: int, number: int) -> int:
-        """Transfer leadership of Raft group ``number`` to ``node`` (0 picks the best peer). Return the new leader."""
+        """Transfer leadership of Raft group ``number`` to ``node``, and return the new leader.
+
+        If ``node`` is 0, the best peer is chosen.
+        """
         groups = self._service.groups
         if groups is None:
             raise Unavailable(NOT_YET)

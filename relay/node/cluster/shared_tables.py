@@ -39,7 +39,10 @@ class SharedTableSync:
         self.tables = {MEMBERS: self._member, REVOKED: self._revoked}
 
     def local_rows(self) -> list[KeyRecord]:
-        """Return this node's revocations as keys. The cluster lacks those from before the node joined it."""
+        """Return this node's revoked tokens and users as records for the cluster's key-value store.
+
+        The cluster does not know about revocations that were made before this node joined it.
+        """
         return [KeyRecord(key_of(REVOKED, each.row_name), msgspec.json.encode(each)) for each in self._revocations]
 
     def _member(self, value: bytes | None, before: bytes | None) -> None:

@@ -1,6 +1,7 @@
 """Sets up the cluster's replicated stores for histories, queues, sessions and last values.
 
-The data is sharded into slots; see ``relay.cluster.slots``.
+A last value is a channel's retained message. The data is divided into shards, called slots, and each slot belongs to a
+Raft group. See ``relay.cluster.slots``.
 """
 
 from __future__ import annotations
@@ -60,9 +61,15 @@ from relay.store.wal.log import WriteAheadLog
 
 LIFE_BITS: Final = 63
 CATCH_UP_S: Final = 1.0
-"""How long a migrating session waits for histories to catch up before it starts afresh."""
+"""How long a migrating session waits for this node's history replicas to catch up.
+
+After this time, ``catch_up`` reports failure, and the session cannot be migrated without losing publications.
+"""
 KEYS_S_MIN: Final = 120.0
-"""The minimum lifetime of idempotency keys. Nodes use their own keys to retry unanswered enqueue requests."""
+"""The minimum time for which idempotency keys are remembered.
+
+Nodes rely on such keys themselves, to retry an unanswered enqueue request without creating a duplicate.
+"""
 
 log = Logger(namespace="relay.node.slots")
 
@@ -127,7 +134,7 @@ class SlotStores:
         self._values_known: Callable[[], object] = _nothing
 
     def share_values(self, learnt: ReplicatedLastValues, known: Callable[[], object]) -> None:
-        """Replicate last values. Call this before ``start``. ``known`` is called once they are loaded."""
+        """Replicate last values. Call this before ``start``. ``known`` is called once the stored values are loaded."""
         self._learnt, self._values_known = learnt, known
 
     def share_queues(self, node: int, core: CoreService, exchange: MessageExchange) -> None:
@@ -183,14 +190,17 @@ class SlotStores:
     def share_memory(
         self, core: CoreService, exchange: MessageExchange, new: Callable[[], TransferableStore]
     ) -> IHistory:
-        """Return an in-memory history store shared by all nodes. ``new`` creates an empty local store."""
+        """Return an in-memory history store that all nodes share.
+
+        ``new`` is a function that creates an empty local store.
+        """
         memory = MemoryNode(SlotLeaders(self.slots), exchange, core.router.histories, core.hub.wheel, self._reactor)
         self._memory = memory
         memory.lead(self.slots, new)
         return memory.history
 
     def catalogs(self) -> Iterator[IHistoryCatalog]:
-        """Yield the intact replicas of the durable histories, and the in-memory histories that this node serves."""
+        """Yield the undamaged replicas of the durable histories, and the in-memory histories that this node serves."""
         yield from (IHistoryCatalog(each.view.history) for each in self.slots.numbered.values() if not each.view.damage)
         if self._memory is not None and self._memory.leader is not None:
             yield from (IHistoryCatalog(each.store) for each in self._memory.leader.held.values() if each.open)
@@ -248,7 +258,10 @@ class SlotStores:
     def start_groups(
         self, service: ClusterService, groups: MultiRaft, keys: KeyValueClient, own_keys: Sequence[KeyRecord]
     ) -> None:
-        """Start the slot groups and the import, once the key-value store runs. See ``DataImport.start``."""
+        """Start the slots' Raft groups and the data import. Call this once the key-value store is running.
+
+        ``own_keys`` is passed to ``DataImport.start``.
+        """
         kept = service.kept
         assert isinstance(kept.stores.log, WriteAheadLog)
         stored = [number for number in kept.stores.log.table.numbers() if GROUP < number < MARKER]
@@ -260,7 +273,10 @@ class SlotStores:
         self.imports.start(keys, service.level, own_keys)
 
     async def replica_paths(self, stale: bool) -> list[str]:
-        """Return the files of the replicas, once they have every acknowledged write or, if ``stale``, immediately."""
+        """Return the paths of the replicas' SQLite files.
+
+        Unless ``stale`` is true, first wait until the replicas contain every acknowledged write.
+        """
         if not self.slots.serving:
             raise Unavailable(IMPORTING if self.slots.importing else NOT_YET)
         for slot in () if stale else list(self.slots):

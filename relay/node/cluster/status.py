@@ -47,7 +47,7 @@ class MeshStatus:
     """The backend of ``relay.admin.handlers.cluster`` for nodes that only exchange messages.
 
     Args:
-        by: How the nodes are linked.
+        by: The way in which the nodes are linked, such as ``workers``.
     """
 
     def __init__(
@@ -140,7 +140,7 @@ class LeaderlessStatus:
     """A mixin that implements the cluster admin operations for nodes linked through Redis or a broker."""
 
     together: str
-    """Completes "nodes that …" in error messages."""
+    """A phrase such as "share a Redis", which follows the words "nodes that" in error messages."""
 
     def members(self) -> tuple[int, ...]:
         """Return no nodes, because there is no fixed membership."""

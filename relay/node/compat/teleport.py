@@ -1,4 +1,4 @@
-"""Connects to the Teleport and erpc servers in ``teleport_servers``, which makes relay their reverse proxy.
+"""Connects to the Teleport and erpc servers in ``teleport_servers``, so that relay can forward calls to them.
 
 Each connection is a session that registers the server's procedures. The core therefore balances calls among the
 servers that are connected, and applies its usual deadlines and limits.
@@ -35,10 +35,13 @@ from relay.util.backoff import Backoff
 from relay.wire.names import check_pattern
 
 NAME: Final = "teleport_servers"
-"""The name that logs and metrics show in place of a listener's."""
+"""The listener name that logs and metrics show for these connections, which belong to no real listener."""
 REDIAL_S_MIN: Final = 0.1
 ENDPOINT_TYPES: Final = ("tcp", "tls", "unix")
-"""These are also the transports' labels. Twisted's ``ssl:`` is left out, because it accepts any certificate."""
+"""The supported endpoint types, which also serve as transport labels in logs and metrics.
+
+Twisted's ``ssl:`` is not supported, because it accepts any certificate.
+"""
 
 
 class TeleportServersService(NodeService):

@@ -1,1 +1,1 @@
-"""Services for direct paths, tunnels, stored files and the reverse proxy."""
+"""Services for peer-to-peer connections, tunnels, stored files and the reverse proxy."""

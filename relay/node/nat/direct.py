@@ -142,7 +142,10 @@ class DirectPathService(NodeService):
         return place.sockets.listeners if place is not None and place.number else self._node.config.listeners
 
     def _servers(self) -> tuple[tuple[str, ...], bool]:
-        """Return the node's STUN URLs and whether it offers TURN. Clients fill in the host name that they use."""
+        """Return the node's STUN URLs, and whether it offers TURN.
+
+        The URLs have no host. Each client inserts the host name with which it reaches the node.
+        """
         listeners = [each for each in self._listeners() if each.address.startswith("udp:")]
         ports = [datagram_address(each.address)[1] for each in listeners if each.transport in ("udp", "stun")]
         return tuple(dict.fromkeys(f"stun::{port}" for port in ports if port)), self.turn is not None

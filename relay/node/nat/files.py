@@ -114,7 +114,10 @@ class FileService(NodeService):
             self._sweeping = False
 
     def _check_access(self, session: Session, name: str) -> None:
-        """Allow any session to call the store if it is enabled. Permissions are checked per recipient."""
+        """Allow any session to call the file store's procedures, provided that the store is enabled.
+
+        Permissions are checked later, for each recipient of a file.
+        """
         if self.shelf is None or self._node.config.files is None:
             raise errors.Unsupported(OFF)
 

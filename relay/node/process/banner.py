@@ -64,7 +64,10 @@ def place_of(listener: Listener) -> str:
 
 
 def _sign_in_hint(config: Config, path: str) -> str:
-    """Explain how to open the console when there is no sign-in link, which is printed only to a terminal."""
+    """Explain how to open the console without a sign-in link.
+
+    Such a link is printed only if the output is a terminal.
+    """
     names = [key.name for key in config.api.keys if key.role != "publish"]
     if names:
         return f"sign in with the API key of {' or '.join(names[:3])}"
@@ -76,7 +79,10 @@ def _sign_in_hint(config: Config, path: str) -> str:
 
 
 def _reachability(config: Config) -> str:
-    """Say which listeners other hosts can reach. The URLs do not show it, and in a container it is easily missed."""
+    """Describe which listeners other hosts can reach.
+
+    The printed URLs do not show this, and it is easy to overlook when relay runs in a container.
+    """
     public = [each.label for each in config.listeners if not endpoint(each.address).local]
     if public:
         return f"from other hosts too: {', '.join(public)}"

@@ -16,11 +16,15 @@ if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
 
 GC_THRESHOLDS: Final = (5_000, 1, 2_000)
-"""The number of new objects, of young collections and of middle collections that make the next collection due."""
+"""The thresholds for the collector's three generations, in the format of ``gc.set_threshold``.
+
+The youngest generation is due for collection after the first number of new objects. The middle generation is due after
+the second number of young collections, and the oldest after the third number of middle collections.
+"""
 CHECK_S: Final = 0.1
 """The interval between checks of the number of young objects."""
 STARTUP_THRESHOLD: Final = 1_000_000
-"""The number of new objects that starts a collection during start-up. A default node creates a fifth of that."""
+"""How many new objects trigger a collection during start-up. A default node creates only a fifth of this number."""
 _NEVER: Final = 2**31 - 1
 
 

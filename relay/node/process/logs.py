@@ -33,7 +33,7 @@ from relay.util.redaction import redact
 from relay.wire.trace_context import SPAN_ID, TRACE_ID
 
 NAMES_KNOWN_MAX: Final = 10_000
-"""The size of the cache of levels by logger name. There is normally one name per module that logs."""
+"""How many logger names have their level cached. Each module that logs normally has one logger name."""
 FIELD_CHARACTERS_MAX: Final = 4096
 
 LogLevelConstant = Any
@@ -55,10 +55,10 @@ class LevelOverride(msgspec.Struct, frozen=True):
 
 @implementer(ILogFilterPredicate)
 class LogLevelFilter:
-    """Filters log events by level. The longest configured prefix of an event's logger name determines the minimum
-    level.
+    """Filters log events by level.
 
-    Prefixes match whole components: ``relay.core`` matches ``relay.core.sessions.manager`` but not ``relay.corex``.
+    Levels are configured for prefixes of logger names, and the longest matching prefix applies. Prefixes match whole
+    components: ``relay.core`` matches ``relay.core.sessions.manager`` but not ``relay.corex``.
     """
 
     def __init__(self, log: Log) -> None:
@@ -165,7 +165,10 @@ def _text(entry: dict[str, Any]) -> str:
 
 FORMATS: Final[dict[str, Callable[[LogEvent], str]]] = {"text": text_line, "json": json_line}
 MESSAGES: Final[dict[str, Callable[[dict[str, Any]], str]]] = {"text": _text, "json": _json}
-"""Formats an entry as the one-line message of a syslog record, whose header has the time and the level."""
+"""The functions that format an entry as the one-line message of a syslog record.
+
+The record's header already carries the time and the level.
+"""
 
 
 class LogFile:

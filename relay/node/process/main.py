@@ -173,7 +173,7 @@ class Node(RelayService):
             raise SystemExit(1) from None
 
     def _give_up(self, parts: NodeServices) -> None:
-        """Stop the services, iterating the reactor manually because it will never run."""
+        """Stop the services after a failed start. The reactor will never run, so this method iterates it manually."""
         reactor = parts.reactor
         ended = parts.stopService()
         until = reactor.seconds() + GIVE_UP_S

@@ -22,20 +22,22 @@ MAPPED_BYTES_MIN: Final = 4 << 20
 SPARE_BYTES_MAX: Final = 8 << 20
 """The free space that glibc keeps at the top of a heap between trims.
 
-With the default, a stream of large messages returns its pages and faults them in again on every reactor iteration.
+With glibc's default, a node that handles a stream of large messages would return pages to the kernel and request them
+again in every reactor iteration.
 """
 M_TRIM_THRESHOLD: Final = -1
 M_MMAP_THRESHOLD: Final = -3
 M_ARENA_MAX: Final = -8
 PAUSE_S: Final = 10.0
-"""The minimum interval between trims, each of which walks all free blocks."""
+"""The minimum interval between trims. A trim is costly, because it visits every free block."""
 GROWTH_BYTES: Final = 1 << 20
 GROWTH_SHARE: Final = 1 / 128
-"""Trimming is skipped until the process has grown by both this fraction and ``GROWTH_BYTES``."""
+"""A trim is due once the process has grown by this fraction since the last trim, and by at least ``GROWTH_BYTES``."""
 ALONE_S: Final = 300.0
 """The maximum interval between trims.
 
-The heap is trimmed this often even if the process has not grown, because its size does not reveal freed memory.
+The heap is trimmed this often even if the process has not grown, because the size of the process does not show how much
+of its memory has been freed.
 """
 
 
@@ -76,7 +78,7 @@ class HeapTrimmer:
         self._alone_s = 0.0
 
     def look(self, now_s: float) -> None:
-        """Trim if the process has grown or has not been trimmed for ``ALONE_S``."""
+        """Trim the heap if the process has grown, or if the last trim was ``ALONE_S`` seconds ago."""
         if now_s < self._due_s:
             return
         self._due_s = now_s + PAUSE_S

@@ -1,8 +1,8 @@
 """Support for dropping root privileges (``twistd --uid``) and for reporting start-up errors from a daemon.
 
 Ports and data files are opened as root, and ownership of the files is then transferred to the target user. If that user
-cannot read a certificate, the node warns at start-up. Otherwise the problem would appear only when the certificate is
-renewed.
+cannot read a certificate, the node warns at start-up. Without the warning, the problem would go unnoticed until the
+renewed certificate fails to load.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class _Terse:
 
 
 def hand_over(config: Config, logfile: str, uid: int, gid: int | None) -> None:
-    """Make ``uid`` the owner of the log file and of root's files in the data directory. May raise ``ConfigError``."""
+    """Give ``uid`` the log file and the files in the data directory that root owns. May raise ``ConfigError``."""
     data = Path(config.data)
     log = config.log.file or logfile
     try:

@@ -4,8 +4,8 @@
     SIGHUP            Reload the configuration. Ignored while draining, so that closed listeners stay closed.
     SIGUSR1           Reopen the log file, as log rotation rules for twistd expect.
 
-twistd re-raises the signal that stopped its reactor, which gives status 143, so the node installs its own handlers.
-They only wake the reactor, which does the actual work.
+twistd re-raises the signal that stopped its reactor, so the process would exit with status 143 instead of 0. The node
+therefore installs its own handlers. These handlers only schedule a call in the reactor, where the actual work is done.
 """
 
 from __future__ import annotations

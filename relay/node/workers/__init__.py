@@ -1,7 +1,7 @@
 """Runs one node as several processes: the primary worker (worker 0) and the secondary workers that it spawns.
 
 Every worker runs the same services. Clients' messages pass between workers over Unix sockets, as they do between nodes.
-The primary worker also has a control channel to each of the others.
+The primary worker also has a control channel to each secondary worker.
 
 Modules:
     identity: The worker's number and the number of workers.

@@ -1,11 +1,13 @@
 """Gives secondary workers access to the cluster through worker 0, the only process that runs Raft.
 
-- Worker 0 announces the Raft leaders. Requests for queues and in-memory histories go directly to those leaders.
-- Requests for durable histories go through worker 0. It also forwards the publications that any node stores.
-- Workers send last values (retained messages) and changes to shared tables to worker 0, which writes them. It
-  also forwards the changes that it reads from the Raft log.
-- A will is a message that is published when its client is lost. Wills are stored under the ID of the worker's
-  process (its incarnation), so they are also published if that worker dies.
+- Worker 0 tells the other workers which nodes lead the Raft groups. The workers send their requests for queues and
+  in-memory histories directly to those leaders.
+- Requests for durable histories go through worker 0. Worker 0 also sends the other workers every publication that is
+  stored in such a history, no matter by which node.
+- Workers send last values (retained messages) and changes to shared tables to worker 0, which writes them. Worker 0 in
+  turn sends the other workers the changes that it reads from the Raft log.
+- A will is a message that is published when its client is lost. Each will is stored with an ID that identifies the
+  worker process that serves the client, so it is also published if that process dies.
 - Worker 0 answers ``$raft`` calls; see ``procedures``.
 """
 
@@ -38,18 +40,18 @@ if TYPE_CHECKING:
 
 Device = tuple[str, str, str]
 CHANGE_BYTES: Final = 1024
-"""The approximate size of a session change, excluding its parts and messages."""
+"""The estimated size of one change to a stored session, excluding the session state and messages that it carries."""
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The cluster state that worker 0 sends to the other workers.
 
     Attributes:
-        groups: The Raft group of each slot.
+        groups: The Raft group of each shard (slot).
         leaders: The leader and term of each Raft group.
         leader: The cluster's leader.
         members: The cluster's permanent nodes.
-        troubled: The value of ``ISharedSessions.troubled``.
+        troubled: Whether any stored session may belong to a node that has been lost.
     """
 
     groups: tuple[int, ...] = ()
@@ -142,14 +144,15 @@ class ClusterView:
         return groups[slot_number(realm, name)] if groups else 0
 
     def leader(self, group: int) -> tuple[int, int]:
-        """Return the group's leader, or 0 if it has none, and its term."""
+        """Return the Raft group's leader and term. The leader is 0 if there is none."""
         return self.state.leaders.get(group, (0, 0))
 
 
 class RemoteClusterBackend:
     """The backend of ``relay.admin.handlers.cluster`` in a secondary worker.
 
-    Cluster operations are forwarded to worker 0 or the leader, so this only supplies their node numbers.
+    Cluster operations are forwarded to worker 0 or the leader, so this class only supplies the node numbers needed for
+    forwarding.
     """
 
     def __init__(self, known: ClusterView) -> None:
@@ -168,7 +171,7 @@ class RemoteClusterBackend:
         raise Unavailable("only the node's primary worker can describe the cluster")
 
     def hand_over(self, *asked: object) -> Deferred[Any]:
-        """Fail with ``Unavailable``. A request is handled here only if there is no leader to forward it to."""
+        """Fail with ``Unavailable``. This is called only if there is no leader to forward the request to."""
         return fail(Unavailable("no leader is known"))
 
     change = hand_over
@@ -195,8 +198,8 @@ class RemoteQueues(QueueTransport):
 class RemoteSessions:
     """Gives a secondary worker access to the sessions that are replicated across the cluster.
 
-    ``holder`` identifies this run of the worker process. Sessions that have lost their owner are adopted by worker 0,
-    and can then migrate to other workers.
+    ``holder`` identifies this run of the worker process. If the process that owns a session is lost, worker 0 adopts
+    the session. The session can then migrate to another worker.
     """
 
     def __init__(self, work: InternalRpc, known: ClusterView, holder: str, first: int) -> None:
@@ -211,7 +214,7 @@ class RemoteSessions:
 
     @property
     def troubled(self) -> bool:
-        """The value of ``ISharedSessions.troubled`` that worker 0 last reported."""
+        """Whether any stored session may belong to a lost node, as last reported by worker 0."""
         return self._known.state.troubled
 
     def claim(

@@ -1,7 +1,7 @@
 """Shares per-address connection counts between workers, so that connection limits apply to the whole node.
 
-Changed counts are sent to the other workers after ``STEP_S``. A worker that connects receives all counts, and the
-counts of one that dies are dropped.
+Each worker sends its changed counts to the other workers after ``STEP_S`` seconds. A worker that has just connected
+receives all counts. When a worker dies, the other workers discard its counts.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ ROWS_MAX: Final = 10_000
 class ConnectionCountService(NodeService):
     """Exchanges one worker's connection counts with the other workers.
 
-    Connections that are not counted per address are counted together under the empty address.
+    Connections that are exempt from the per-address limit, such as those from a proxy, are counted under the address
+    "".
     """
 
     def __init__(self, node: NodeServices) -> None:

@@ -44,7 +44,7 @@ class ControlMessage(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=str).encode
-"""The hook encodes secrets, which are a subclass of ``str``."""
+"""Encodes a configuration. Secrets are instances of a ``str`` subclass, so ``enc_hook`` converts them to ``str``."""
 _decode: Final = msgspec.msgpack.Decoder(ControlMessage).decode
 
 

@@ -1,8 +1,8 @@
 """Forwards datagrams to the worker that owns their connection.
 
 The kernel picks a worker by the client's address, so datagrams can reach the wrong worker after that address changes.
-For UDP and QUIC, the connection ID identifies the owner. For KCP, the client chooses the ID, so all workers are tried.
-The owner replies directly, because all workers share the port.
+For UDP and QUIC, the connection ID identifies the owner. For KCP, the client chooses the ID, so the datagram is
+forwarded to all other workers. The owner can reply directly to the client, because all workers share the port.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Shares problems between workers, so that each of them reports the state of the whole node.
+"""Shares health problems between worker processes, so that each worker reports the state of the whole node.
 
-Once per tick, each secondary worker sends a report to worker 0. The response lists the problems of all other workers.
+At each periodic tick, each secondary worker sends a report to worker 0, the primary worker. The response lists the
+problems of all other workers.
 """
 
 from __future__ import annotations

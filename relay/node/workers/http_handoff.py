@@ -1,11 +1,13 @@
 """Hands connections from secondary workers to worker 0.
 
-This applies to plain HTTP, so that pages, the API and metrics are the same on every connection. It also applies to
-persistent MQTT sessions, including those over WebSocket, which are stored on disk and must be found on reconnect.
+Worker 0 is the primary worker. It serves all HTTP connections other than WebSockets, so that pages, the API and metrics
+give the same results on every connection. It also serves persistent MQTT sessions, including those over WebSocket.
+Those sessions are stored on disk, and must be found again when their clients reconnect.
 
     client ─▶ any worker's listener ─▶ ``ClientEnd`` ─ Unix socket ─▶ ``HandoffReceiver``
 
-The Unix socket carries a header that describes the connection, followed by the client's bytes without TLS.
+The Unix socket carries a header that describes the connection, followed by the client's data, which has already been
+decrypted.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ ADDRESS: Final = "unix:{}/pages"
 LENGTH: Final = Struct("<I")
 HEAD_BYTES_MAX: Final = 65_536
 TAKE_S: Final = 60.0
-"""How long a client may take to read the last bytes after worker 0 has closed the connection."""
+"""How long a client may take to read the remaining data after worker 0 has closed the connection."""
 LINE_S: Final = 10.0
 """The minimum interval between warnings about failed handoffs."""
 

@@ -40,7 +40,7 @@ NAME: Final = "workers"
 TOLD_S: Final = 0.2
 BOOT_BYTES: Final = 6
 PAGES_BYTES: Final = 16 << 20
-"""Extra frame capacity, because links carry pages of history as well as clients' messages."""
+"""Added to the size limit of a link's frames, because links carry pages of history as well as clients' messages."""
 ADDRESS: Final = "unix:{}/{}"
 
 
@@ -69,7 +69,9 @@ class WorkerLinkService(NodeService):
         sharing = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
         self.tables = WorkerTables(node.place.number, node.place.count, sharing.tables, lambda: self.work)
         self._owns = section is None or not node.owns_data
-        """Whether this service owns the exchange. In a cluster, worker 0 uses the cluster service's exchange instead.
+        """Whether this service created the message exchange.
+
+        In a cluster, worker 0 shares the one in the cluster service.
         """
         self._meet: Callable[[], object] = _nothing
         if section is None:

@@ -1,4 +1,8 @@
-"""Combines the metrics of all workers. Values are summed, except for those in ``HIGHEST`` and ``FIRST``."""
+"""Combines the metrics of all workers.
+
+Values are summed, with two exceptions: metrics in ``HIGHEST`` use the largest value, and metrics in ``FIRST`` use the
+value from worker 0.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +93,7 @@ class MetricsAggregator:
             yield name, len(own) + more
 
     def _workers(self) -> int:
-        """Return a bitmask of the peers that are workers of this node."""
+        """Return a bitmask that selects this node's workers from among all connected peers."""
         work = self._links.work
         return sum(each.known.bit for each in self._links.exchange.peers.all if work.who_is(each.node) >= 0)
 

@@ -1,8 +1,9 @@
 """Shares worker 0's histories, queues and last values with the other workers.
 
 - Worker 0 stores histories, and sends each publication to the workers that have subscribers.
-- Worker 0 leads all queues, in the same way as a cluster node leads some.
-- Every worker has the last values in memory. Worker 0 persists them and sends them to workers that start later.
+- Worker 0 manages all queues. It acts as their leader, just as each node of a cluster leads some of the queues.
+- Every worker keeps the last values (retained messages) in memory. Worker 0 also persists them, and sends them to any
+  worker that starts later.
 - Lifecycle events go to worker 0, which sends the webhooks.
 """
 
@@ -255,9 +256,10 @@ class SharedStateService(NodeService):
             self._learnt.found(found, _nothing)
 
         def missed(worker: int, content: None, answer: Answer) -> None:
-            """Disconnect the subscribers of channels that have a history, after this worker has missed publications.
+            """Handle a notice that this worker has missed some publications.
 
-            The clients recover those publications when they reconnect.
+            The subscribers of channels that have a history are disconnected. They recover the missed publications when
+            they reconnect.
             """
             histories, hub = self._core.router.histories, self._core.hub
             for realm in list(hub.realms.values()):

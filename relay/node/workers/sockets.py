@@ -1,10 +1,12 @@
 """The listening sockets of all workers. Worker 0 creates them while it is privileged, and keeps a copy of each.
 
-With SO_REUSEPORT, the kernel picks a socket from the client's address and the number of sockets. Because the copies
-stay open, unaccepted connections survive a worker's death, and a client's datagrams always reach the same worker.
+Each worker has its own socket for a port, opened with SO_REUSEPORT. The kernel chooses among these sockets based on the
+client's address and on how many sockets there are. Worker 0's copy keeps a socket open when its worker dies, which has
+two benefits. Connections that the worker had not accepted yet are not lost. The number of sockets also stays the same,
+so a client's datagrams always reach the same worker.
 
-Unix sockets and sockets from systemd are shared by all workers, and any free worker accepts. Other endpoint types and
-STUN are served by worker 0 only.
+A Unix socket or a socket from systemd is shared by all workers, and whichever worker is free accepts the next
+connection. Other endpoint types and STUN are served by worker 0 only.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Starts, reconfigures, restarts and stops the secondary workers from worker 0.
 
-A worker that exits is restarted immediately if it ran for at least ``LIVED_S``, and otherwise after 1, 2, 4 and up to
-10 seconds. No worker is restarted once the node is draining.
+A worker that exits is restarted immediately if it ran for at least ``LIVED_S`` seconds. Otherwise it is restarted after
+a delay that starts at 1 second and doubles each time, up to 10 seconds. No worker is restarted once the node is
+shutting down.
 """
 
 from __future__ import annotations
@@ -28,9 +29,12 @@ LIVED_S: Final = 5.0
 RESTART_S: Final = 1.0
 RESTART_S_MAX: Final = 10.0
 STOP_S: Final = 15.0
-"""How long to wait for a worker to exit before killing it. This is longer than disconnecting clients takes."""
+"""How long to wait for a worker to exit before killing it. A worker needs less than this to disconnect its clients."""
 HANDED_OVER_S: Final = 5.0
-"""A worker is also never killed until this long after its deadline for migrating sessions to other nodes."""
+"""Extra time for a worker to exit after the deadline for migrating its sessions to other nodes.
+
+A worker is killed only when both this time and ``STOP_S`` have passed.
+"""
 POLL_S: Final = 0.02
 
 
@@ -161,7 +165,7 @@ class WorkerSupervisor(NodeService):
             each.start()
 
     def came(self) -> None:
-        """Mark the node as complete if all workers are now up."""
+        """Record that a worker has started. Once all workers are up, set ``WorkerIdentity.complete``."""
         if not self.place.complete and all(each.up for each in self.workers):
             self.place.complete = True
             log.info("{count} workers serve the clients", count=self.place.count)

@@ -1,4 +1,6 @@
-"""Cable's server API, implemented with relay's admin operations. Cable backends only need to add an API key.
+"""The server API of the Cable messaging server, implemented with relay's admin operations.
+
+A back end that was written for Cable works unchanged, except that it must send an API key.
 
 ``CableApi`` holds the logic. The HTTP front end is in this module and the gRPC one in ``relay.node.compat.cable.grpc``.
 """
@@ -35,7 +37,7 @@ if TYPE_CHECKING:
 
 Answer = TypeVar("Answer", bound=Reply)
 Reached = tuple[int, int]
-"""The numbers of sessions that a message was addressed to and delivered to."""
+"""Two counts: the sessions to which a message was addressed, and the sessions to which it was delivered."""
 
 USERS_MAX: Final = 100_000
 PARAMETERS_MAX: Final = 16
@@ -165,7 +167,10 @@ class CableApi:
 
 
 def network_of(listener: Listener) -> str:
-    """Return Cable's name for a listener's network, or "" if it serves no Cable clients or also serves the API."""
+    """Return Cable's name for a listener's network, such as ``tcp`` or ``wss``.
+
+    Return "" if the listener does not serve Cable clients, or if it also serves the HTTP or gRPC API.
+    """
     if CABLE not in listener.protocols or not {"http", GRPC}.isdisjoint(listener.protocols):
         return ""
     if listener.transport != "stream":
@@ -213,7 +218,7 @@ def _object(data: bytes) -> dict[str, object]:
 
 
 async def _answer(methods: CableApi, request: Request, data: bytes) -> object:
-    """Run the method for the request's path. Return the JSON result, or None for a plain ``ok``."""
+    """Run the method for the request's path. Return the JSON result, or None if the response is just ``ok``."""
     query = dict(parse_qsl(request.query, max_num_fields=PARAMETERS_MAX))
     user = query.get("uid", "")
     if not user and request.path in ("/isOnline", "/listChannels", "/kickUser"):

@@ -66,10 +66,11 @@ async def _answer(methods: CableApi, name: str, message: bytes) -> bytes:
 
 
 def _content(message: bytes, first: int) -> tuple[int, bytes]:
-    """Return the kind and payload of a send request, which are in the field ``first`` and the next one.
+    """Return the kind and payload of a send request.
 
-    Earlier versions of Cable have a QoS in ``first``, and the other two after it. Such a request is recognized by a
-    number in the second of these fields, or by the presence of the third.
+    They are normally in the protobuf fields numbered ``first`` and ``first + 1``. Earlier versions of Cable put a QoS
+    level in ``first``, which moves the kind and payload up by one. A request has this older layout if field ``first +
+    1`` is a number or field ``first + 2`` is present.
     """
     fields = dict(read_fields(message))
     if isinstance(fields.get(first + 1), int) or first + 2 in fields:

@@ -38,7 +38,10 @@ PATH: Final = "/api"
 CHANNELS_MAX: Final = 10_000
 """The most channels that the ``channels`` method returns."""
 STATUSES: Final = {102: 404, 104: 404, codes.UNRECOVERABLE: 416, codes.INTERNAL: 500}
-"""HTTP statuses for libraries that request transport-level errors. All other error codes map to 400."""
+"""Maps Centrifugo's error codes to HTTP statuses, for clients that ask for errors to be reported as statuses.
+
+All other error codes map to 400.
+"""
 
 REASON_MAX: Final = 100
 """The maximum length of a disconnect reason, in characters."""
@@ -92,11 +95,15 @@ class StreamPosition(msgspec.Struct, frozen=True):
 
 
 _fields: Final = msgspec.json.Decoder(dict[str, Raw] | tuple[()] | None).decode
-"""Decodes a JSON object. PHP writes an empty one as ``[]``, and Go as ``null``."""
+"""Decodes a JSON object. It also accepts ``[]`` and ``null``, which PHP and Go send for an empty object."""
 _Commands = Annotated[list[Raw], msgspec.Meta(max_length=messages.MANY_MAX)]
 _PAYLOADS: Final = ("data", "params", "commands")
 _ALIASES: Final = {"clientwhitelist": "whitelist", "session": "client"}
-"""gocent's name for the whitelist, and Centrifugo's second way to select one connection."""
+"""Maps alternative parameter names to the usual ones.
+
+The gocent library calls the whitelist ``clientwhitelist``. Centrifugo can select a connection by ``session`` as well as
+by ``client``.
+"""
 Method = Callable[["CentrifugoMethods", ApiParams, Caller], Awaitable[Json]]
 
 
@@ -204,7 +211,7 @@ class CentrifugoMethods:
         return {}
 
     async def _unsubscribe(self, wanted: ApiParams, caller: Caller) -> Json:
-        """Unsubscribe a user, whether the server or the client created the subscription."""
+        """Unsubscribe a user, no matter whether the server or the client created the subscription."""
         name, user = _channel(wanted.channel), _user(wanted)
         if not wanted.client:
             await self._dispatcher.execute(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
@@ -342,7 +349,7 @@ class CentrifugoApi:
 
 
 def _wanted(data: bytes) -> ApiParams:
-    """Decode parameters as leniently as Centrifugo does, which ignores the case of names and treats null as absent."""
+    """Decode parameters as leniently as Centrifugo does: ignore the case of names, and treat null as absent."""
     payloads: Json = {}
     options: Json = {}
     for key, raw in dict(_fields(data) or {}).items():

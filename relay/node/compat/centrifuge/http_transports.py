@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 PROTOBUF: Final = b"application/octet-stream"
 BEGINNING: Final = b"\r\n"
-"""Sent first, because some clients do not consider the connection open until a byte arrives."""
+"""The first bytes of every response. Some clients do not consider the connection open until a byte arrives."""
 
 _emulation: Final = msgspec.json.Decoder(commands.Emulation).decode
 
@@ -49,13 +49,15 @@ def routes(hub: Hub) -> list[Route]:
 
 
 Make = Callable[[Any, bytes, Callable[[bytes], bytes]], "HttpStreamProtocol"]
-"""Creates a protocol from the listener context, the request's content type, and a function that builds the response
-headers for a content type.
+"""The type of a function that creates the protocol for a streaming request.
+
+Its arguments are the listener context, the request's content type, and a function that builds the response headers for
+a given content type.
 """
 
 
 def _require_transport(request: Request, *names: str) -> None:
-    """Respond with 404 unless the request's listener has one of these transports enabled."""
+    """Respond with 404 unless the request's listener enables one of the transports in ``names``."""
     enabled = arrival_of(request).listener_context.listener.centrifuge.transports
     if not any(name in enabled for name in names):
         raise HttpError(HTTPStatus.NOT_FOUND, f"{' or '.join(names)} is not enabled (centrifuge.transports)")

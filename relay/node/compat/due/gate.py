@@ -3,8 +3,12 @@
     client frame ─▶ ``DueProtocol`` ─▶ core (rate limits, hooks, permissions) ─▶ ``DueGate.pull`` ─▶ due node
     node request ─▶ ``GateRequestHandler`` ─▶ sessions
 
-Each route of a due node is registered as a local procedure, unless a handler already has that name. Nodes respond by
-pushing a frame rather than replying, so a call completes as soon as it has been forwarded.
+In due, each frame from a client has a route, which is a number that selects the node and handler for it. The gate
+registers each route of a due node as a local procedure, unless a handler already has that name. A node does not reply
+to a forwarded frame, but sends the client a separate message instead. A call therefore completes as soon as it has been
+forwarded.
+
+The locator is a Redis database in which due records the nodes that each user is bound to.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ from relay.wire.message import Fields, Message
 
 NO_SUCH_CLIENT: Final = "no such client"
 WAITING_MAX: Final = 64
-"""The number of frames per client that may wait for the locator."""
+"""How many frames of one client may be queued while the gate asks the locator for that client's nodes."""
 
 
 @attrs.define(eq=False)
@@ -46,8 +50,9 @@ class GateClient:
     ``cid`` is its connection ID and ``uid`` is its user ID. due's nodes use these to refer to the client.
 
     Attributes:
-        waiting: The frames that wait for the locator to report the user's nodes, with the responders of those that are
-            calls. Only the first needs the result; the others wait to stay in order.
+        waiting: The frames that are queued until the locator reports the user's nodes. Each frame is paired with its
+            responder if it is a call, and otherwise with None. Only the first frame needs the locator's result. The
+            rest are queued behind it to preserve their order.
     """
 
     cid: int
@@ -92,7 +97,7 @@ class DueGate:
         self._hub.provide(dict.fromkeys(self._provided, self))
 
     def bind(self, client: GateClient, uid: int) -> Deferred[bool]:
-        """Bind a client to user ``uid``, or unbind it if that is 0.
+        """Bind a client to user ``uid``, or unbind the client if ``uid`` is 0.
 
         Returns:
             A Deferred that fires with False if the locator fails, in which case the client is unbound.
@@ -145,7 +150,7 @@ class DueGate:
                 self._peers.tell(each.id, Request(link.TRIGGER, 0, event, client.cid, client.uid))
 
     def _deliver(self, session: Session, message: Message, answer: IResponder | None, may_wait: bool = True) -> None:
-        """Forward a frame to its node, and complete the call if it is one. Raises ``RelayError``."""
+        """Forward a frame to its node. If the frame is a call, complete the call. Raises ``RelayError``."""
         client, number = self._of_session.get(session), self._provided.get(message.name)
         if client is None or number is None or client.machine.form.route_of(message.name) != number:
             raise errors.Unsupported(f"{message.name} is a route of a node of due, which serves clients of due only")
@@ -245,7 +250,7 @@ class GateRequestHandler:
         hub.hooks.add(self._gate)
 
     def routes(self) -> list[Route]:
-        """Return no routes, because a gate serves none."""
+        """Return an empty list, because only nodes have routes."""
         return []
 
     def peers_changed(self) -> None:

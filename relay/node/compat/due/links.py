@@ -2,9 +2,9 @@
 
 The frame format is in ``relay.dialects.due.link``.
 
-Each side opens its own connection. An incoming link expects a handshake, passes requests to a ``LinkHandler``, and is
-closed if it goes silent or sends an invalid frame. An outgoing link connects on its first request and expects a reply
-only to its handshake.
+Each side opens its own connection for the requests that it sends. An incoming link starts with a handshake, and then
+passes requests to a ``LinkHandler``. It is closed if the peer goes silent or sends an invalid frame. An outgoing link
+connects when there is a first request to send. It expects a reply to its handshake, but not to its requests.
 
 Nothing is retransmitted. Data queued for a link that fails is dropped, with a warning in the log.
 """
@@ -36,7 +36,10 @@ HANDSHAKE_SEQ: Final = 1
 REPLY_BYTES_MAX: Final = 64
 ID_CHARACTERS_MAX: Final = 255
 RETRY_S: Final = 1.0
-"""The delay before reconnecting to an unreachable peer. Without it, every client frame would start a connection."""
+"""The delay before reconnecting to an unreachable peer.
+
+Without a delay, every client frame would cause a new attempt.
+"""
 WARN_S: Final = 10.0
 
 
@@ -125,7 +128,10 @@ class _Link(protocol.Protocol):
         raise NotImplementedError
 
     def too_large(self, error: FrameTooLarge) -> None:
-        """Handle an oversized frame by raising ``error``. A subclass may return instead, which skips the frame."""
+        """Handle an oversized frame by raising ``error``.
+
+        If a subclass returns instead of raising, the frame is skipped.
+        """
         raise error
 
     # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
@@ -183,8 +189,8 @@ class IncomingLink(_Link):
     def too_large(self, error: FrameTooLarge) -> None:
         """Drop an oversized frame and keep the link open.
 
-        Gates forward client frames of any size. All of a gate's clients share the link, so one of them must not be able
-        to break it.
+        Gates forward client frames of any size. All of a gate's clients share the link, so a single client must not be
+        able to break the link.
         """
         if not self.id:
             raise error

@@ -1,7 +1,10 @@
-"""due's user locator: Redis keys and events that record which gate and nodes each user is bound to.
+"""The user locator of the "due" game server framework, which is a set of Redis keys and pub/sub channels.
 
-    PREFIX:user:UID:gate    the gate's ID              PREFIX:cluster:gate:event    relay publishes its changes
-    PREFIX:user:UID:node    a hash, alias → node ID    PREFIX:cluster:node:event    relay subscribes to nodes' changes
+The locator records which gate (gateway) and which nodes (back-end servers) each user is bound to. An alias names a
+group of interchangeable nodes, and a user is bound to at most one node for each alias.
+
+PREFIX:user:UID:gate    the gate's ID              PREFIX:cluster:gate:event    relay publishes its changes
+PREFIX:user:UID:node    a hash, alias → node ID    PREFIX:cluster:node:event    relay subscribes to nodes' changes
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ UNBIND: Final = (
     "if redis.call('GET', KEYS[1]) == ARGV[1] then "
     "redis.call('DEL', KEYS[1]) redis.call('PUBLISH', ARGV[2], ARGV[3]) end"
 )
-"""Deletes the binding only if the user has not moved to another gate."""
+"""A Lua script that deletes a user's binding to this gate, unless the user has moved to another gate."""
 
 
 class Event(msgspec.Struct):
@@ -77,7 +80,10 @@ class Locator:
         return gatherResults([self._events.stop(), self._commands.stop()])
 
     def bind(self, uid: int) -> Deferred[bool]:
-        """Bind the user to this gate and load the user's entry in ``nodes``. Fire with True if both succeed."""
+        """Bind the user to this gate, and load the user's node bindings into ``nodes``.
+
+        Return a Deferred that fires with True if both steps succeed.
+        """
         self.nodes.setdefault(uid, {})
         changed = self._change(BIND, uid, BIND_GATE)
         return gatherResults([changed, self.refresh(uid)]).addCallback(all)
@@ -93,7 +99,7 @@ class Locator:
         return self._done(self._commands.ask(key, "EVAL", script, 1, key, self._id, channel, event))
 
     def refresh(self, uid: int) -> Deferred[bool]:
-        """Reload a bound user's entry in ``nodes``. Fire with True if that succeeds."""
+        """Reload a user's node bindings into ``nodes``. Return a Deferred that fires with True on success."""
         before = dict(self.nodes[uid])
 
         def read(found: list[bytes]) -> None:

@@ -9,7 +9,8 @@ A gate sends ``trigger`` requests for connection events, and ``deliver`` request
 - A bind request when a handler binds the session to a user.
 - A disconnect request when the session is closed.
 
-The gate handles heartbeats. A frame from an unknown client starts a new session, so either side can restart on its own.
+The gate handles heartbeats. A frame from an unknown client starts a new session, so the gate and this node can be
+restarted independently.
 """
 
 from __future__ import annotations
@@ -120,8 +121,8 @@ class RemoteClient:
     """One client of a due gate, acting as the transport of its connection to the core.
 
     Attributes:
-        may_return: True if this node ended the session without disconnecting the client from its gate, as it does
-            during a drain.
+        may_return: True if this node ended the session without disconnecting the client from its gate, which happens
+            during a graceful shutdown.
     """
 
     def __init__(self, listener_context: ListenerContext, access: NodeApi, peers: Peers, gate: str, cid: int) -> None:
@@ -134,8 +135,9 @@ class RemoteClient:
         self._uid = 0
         """The user ID that the gate will have once it has processed everything sent to it."""
         self._reported = 0
-        """The user ID last reported by the gate. Frames in flight when a handler binds the user still carry the old
-        one.
+        """The user ID that the gate last reported.
+
+        After a handler binds the session to a user, frames that are already in flight still carry the previous ID.
         """
         self._applied = 0
         arrival = PendingConnection(listener_context, None, "")
@@ -180,7 +182,8 @@ class RemoteClient:
     def closed(self, reason: int) -> None:
         """Ask the gate to disconnect the client, because the core has ended its session.
 
-        The client stays connected to the gate if the reason is that this node is draining or unavailable.
+        If the session ended because this node is shutting down or unavailable, no request is sent, and the client stays
+        connected to the gate.
         """
         self.may_return = reason in (kinds.DRAIN, kinds.UNAVAILABLE)
         if not self.may_return:
@@ -190,7 +193,10 @@ class RemoteClient:
     # --- StreamTransport --------------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Do nothing. ``push`` sends frames one at a time, because the gate turns each into a WebSocket message."""
+        """Do nothing.
+
+        Frames are sent one at a time by ``push``, because the gate turns each into a WebSocket message.
+        """
 
     def loseConnection(self) -> None:
         """End the connection in the next reactor iteration."""
@@ -207,7 +213,10 @@ class RemoteClient:
         """Do nothing, because producers are never registered."""
 
     def pauseProducing(self) -> None:
-        """Do nothing. The link is shared, so it cannot pause for one client. The core limits its own buffers."""
+        """Do nothing.
+
+        All clients of a gate share one link, so it cannot be paused for one of them. The core limits its own buffers.
+        """
 
     def resumeProducing(self) -> None:
         """Do nothing, because reading is never paused."""

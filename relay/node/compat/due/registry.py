@@ -1,11 +1,11 @@
 """Reads and writes the registry entries of the "due" game server framework.
 
-In etcd, an entry is a JSON document. In Consul and Nacos, each field is a metadata value, with lists as JSON. Consul
-limits the length of a value, so routes are written there as ``NUMBER-FLAGS`` and spread over ``routes-0``, ``routes-1``
-and so on.
+In etcd, an entry is a JSON document. In Consul and Nacos, each field is a separate metadata value, and lists are
+encoded as JSON. Consul limits the length of a value. In Consul, each route is therefore written in the short form
+``NUMBER-FLAGS``, and the list of routes is split across the keys ``routes-0``, ``routes-1`` and so on.
 
-due has no client for ZooKeeper or ServiceComb. relay uses the format of etcd for the first, and of Nacos for the
-second.
+The due framework does not support ZooKeeper or ServiceComb. relay uses the etcd format in ZooKeeper, and the Nacos
+format in ServiceComb.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ class DueRegistry:
         return [each for record in await self._catalog.records(name) if (each := _decode(record))]
 
     async def instances(self, service: str, port_name: str) -> list[base.Instance]:
-        """List the mesh instances that offer ``service``, as a ``ServiceDirectory``. Raises ``Unavailable``."""
+        """List the rpcx or gRPC instances that offer ``service``. Raises ``Unavailable``.
+
+        This method implements ``ServiceDirectory``.
+        """
         found = (
             base.instance_at(*each.address, weight=max(1, each.weight), draining=each.state not in ("work", "busy"))
             for each in await self.members(MESH)

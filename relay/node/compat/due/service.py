@@ -118,7 +118,7 @@ class DueService(NodeService):
             yield Problem("redis", f"cannot use due's Redis: {error}; check the server and due_cluster.locator")
 
     def drain(self) -> None:
-        """Enter due's ``hang`` state, so that gates choose other nodes."""
+        """Report the state ``hang`` to the due cluster, so that its gates (gateways) choose other nodes."""
         self._state = "hang"
 
     def stopService(self) -> Deferred[None]:
@@ -127,7 +127,7 @@ class DueService(NodeService):
         return Deferred.fromCoroutine(self._leave())
 
     def serve(self, source: IncomingLink, request: Request) -> None:
-        """Handle requests to get or set the state, and pass all others to the gate or node role."""
+        """Handle a request to get or set this instance's state. Pass any other request to the gate or node handler."""
         if request.route == link.GET_STATE:
             source.answer(request, link.OK, bytes((link.STATES.index(self._state),)))
         elif request.route != link.SET_STATE:
@@ -139,7 +139,7 @@ class DueService(NodeService):
             source.answer(request, link.FAILED)
 
     def unlinked(self, source: IncomingLink) -> None:
-        """Notify the gate or node role that the last link from a due instance has closed."""
+        """Notify the gate or node handler that the last link from a due instance has closed."""
         self._role.unlinked(source)
 
     def _endpoint(self, host: str, port: int) -> IStreamClientEndpoint:
@@ -150,7 +150,7 @@ class DueService(NodeService):
             self._role.peers_changed()
 
     async def _look(self, registry: DueRegistry) -> None:
-        """Refresh the peers. If the registry fails, they stay unchanged."""
+        """Reload the list of peers from the registry. If the registry cannot be read, keep the current list."""
         self._use(await registry.members("node" if self._section.role == "gate" else "gate"))
 
     async def _register(self, registry: DueRegistry) -> None:

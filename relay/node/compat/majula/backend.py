@@ -18,7 +18,10 @@ from relay.node.compat.majula.tunnels import CONNECT_TO
 
 
 class LinkedNodeConnector:
-    """A proxy ``Connector`` that asks ``node`` to connect to ``address``. With ``tls``, it encrypts end to end."""
+    """A proxy ``Connector`` that asks the Majula node ``node`` to connect to ``address``.
+
+    If ``tls`` is given, the connection is encrypted all the way from relay to that address.
+    """
 
     def __init__(
         self,
@@ -47,7 +50,10 @@ class LinkedNodeConnector:
 
 
 class _ConnectingTransport(StreamTransport):
-    """A transport that is given to its protocol only when the stream is open, so that a failure can be retried."""
+    """A transport that is not given to its protocol until the stream is open.
+
+    If the stream cannot be opened, the proxy sees a failed connection attempt, which it can retry.
+    """
 
     def __init__(self, streams: Streams, node: str, address: str, protocol: IProtocol, reactor: Any) -> None:
         self.connected: Deferred[IProtocol] = Deferred(lambda _: self.abortConnection())

@@ -45,7 +45,8 @@ def client_tls(options: MajulaTls, host: str) -> Any:
 class NullTransport:
     """A transport that discards everything written to it.
 
-    It connects the protocol ``machine`` to the core through ``stream``.
+    It lets the protocol adapter ``machine`` have a connection to the core without a socket. ``stream`` is the Twisted
+    protocol of that connection.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class NullTransport:
         self.stream.makeConnection(self)
 
     def end(self, reason: str) -> None:
-        """Report the connection as lost, once."""
+        """Report the connection as lost. Later calls do nothing."""
         if not self._over:
             self._over = True
             self.stream.connectionLost(Failure(ConnectionDone(reason)))
@@ -122,8 +123,9 @@ class _Outside(NullTransport):
 class PeerDialer:
     """Keeps a link to one Majula peer open, reconnecting with backoff.
 
-    It connects over TCP, TLS or KCP by using the relay client's ``Runtime``, and implements the callbacks that
-    ``Runtime`` expects. Without ``redials``, it stops when its first attempt fails or its link is lost.
+    It opens TCP, TLS or KCP connections with the ``Runtime`` class of relay's client library, and implements the
+    callbacks that ``Runtime`` expects. If ``redials`` is false, it stops when its first attempt fails or its link is
+    lost.
     """
 
     def __init__(
@@ -173,7 +175,7 @@ class PeerDialer:
             self._open[1].writable(yes)
 
     def reached(self) -> None:
-        """Do nothing. Majula's register message is what confirms the link."""
+        """Do nothing, because a link counts as established only when Majula's register message arrives."""
 
     def told(self, places: Sequence[str] = ()) -> None:
         """Ignore alternative addresses and network hints."""

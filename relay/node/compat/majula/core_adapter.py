@@ -30,9 +30,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LOOKED_AT_MAX: Final = 16
-"""Limits the scan for topics and functions to announce, which runs every second.
+"""Limits the cost of finding the topics and functions to announce to other Majula nodes.
 
-It covers at most ``LOOKED_AT_MAX * majula.topics_max`` channels, and the same number of procedures.
+That search runs every second. It examines at most ``LOOKED_AT_MAX * majula.topics_max`` channels, and the same number
+of procedures.
 """
 
 

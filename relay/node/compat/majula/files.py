@@ -1,7 +1,8 @@
 """File transfer over Majula's streams, confined to the directory in ``majula.files``.
 
-Majula sends neither a size nor a hash, so a file is considered complete when the sender closes the stream. Until then
-it has a hidden name. Existing files are never replaced, and symbolic links are not followed.
+Majula sends neither a size nor a hash, so a file is considered complete when the sender closes the stream. Until then,
+the file is stored under a hidden temporary name. Existing files are never replaced, and symbolic links are not
+followed.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ from relay.wire.files import check_file_name
 
 READ_BYTES: Final = 131_072
 BLOCK_BYTES: Final = 4096
-"""The size that each file is charged against the quota in addition to its content."""
+"""The number of bytes that each file counts towards the quota, in addition to the size of its content."""
 PARTS: Final = ".relay-*.part"
 
 InThread = Callable[..., Awaitable[Any]]
 
 
 class _File:
-    """A ``StreamEndpoint`` for use from a coroutine. ``arrived`` yields the data, and finally the close reason."""
+    """A ``StreamEndpoint`` for use from a coroutine. The queue ``arrived`` receives the data, then the close reason."""
 
     def __init__(self, writing: bool) -> None:
         self.arrived: DeferredQueue[bytes | str] = DeferredQueue()

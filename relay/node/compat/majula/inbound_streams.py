@@ -1,6 +1,7 @@
 """Handles requests from other Majula nodes to open a stream.
 
-Such a request is a call to one of the ``init`` provider's functions whose name starts with ``_``.
+In Majula, every node has a built-in provider called ``init``. A node opens a stream by calling one of that provider's
+functions. The names of these stream functions start with ``_``.
 """
 
 from __future__ import annotations
@@ -49,7 +50,10 @@ class InboundStreams:
         self.running: set[Deferred[None]] = set()
 
     def ask(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
-        """Run a stream function and call ``answer`` once with its result. Failures have an ``error`` key."""
+        """Run a stream function and call ``answer`` once with its result.
+
+        On failure, the result has an ``error`` key.
+        """
         self.keep(self._answer(node, function, params, answer), function)
 
     def keep(self, work: Coroutine[Any, Any, None], function: str) -> None:

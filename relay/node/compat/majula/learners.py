@@ -1,7 +1,8 @@
 """Joins the Raft groups of linked Majula nodes as a learner.
 
-Reads use the local copy (``relay.dialects.majula.learner``), and writes go to the leader. A Majula leader forgets its
-learners when it restarts, so relay joins again whenever its copy has not been current for ``majula.idle_timeout_s``.
+A learner is a non-voting member that keeps a copy of the group's data. Reads use that local copy
+(``relay.dialects.majula.learner``), and writes go to the group's leader. A Majula leader forgets its learners when it
+restarts. relay therefore joins again whenever its copy has been out of date for ``majula.idle_timeout_s`` seconds.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from relay.wire.message import Message
 
 PROVIDER: Final = "raft"
 LEADER_S: Final = 3
-"""Majula's longest election timeout. After this much silence, the last known leader may be a follower."""
+"""Majula's longest election timeout. A leader that has been silent for longer may no longer be the leader."""
 
 
 class _Snapshot(msgspec.Struct):
@@ -61,7 +62,10 @@ class Learners:
         spawn: Callable[[Coroutine[Any, Any, None], str], None],
     ) -> None:
         self.joined: dict[str, Replica] = {}
-        """The copy that serves reads, by group. While relay joins again, ``Network.replicas`` has its successor."""
+        """Maps each joined group to the local copy that serves reads.
+
+        While relay is rejoining a group, the old copy stays here, and the new copy is built in ``Network.replicas``.
+        """
         self._network = network
         self._options = network.options
         self._clock = clock
@@ -70,7 +74,7 @@ class Learners:
         self._joining: set[str] = set()
 
     async def join(self, group: str, fast: bool) -> None:
-        """Join a group, and return once the copy is current. With ``fast``, start from a snapshot."""
+        """Join a group, and return once the copy is current. If ``fast`` is true, start from a snapshot."""
         if group in self.joined:
             return
         if group in self._joining:
@@ -105,7 +109,7 @@ class Learners:
         return {"message": result.message}
 
     def tick(self) -> None:
-        """Leave the groups that have grown too large, and join those again whose copies have fallen behind."""
+        """Leave any group that has grown too large, and rejoin any group whose local copy is out of date."""
         for group, replica in list(self.joined.items()):
             replica.tick()
             if replica.full:

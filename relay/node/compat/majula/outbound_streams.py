@@ -24,7 +24,7 @@ from relay.util.timer_wheel import TimerWheel
 log = Logger(namespace="relay.majula")
 
 ALL: Final = "0.0.0.0"
-"""The host that Go assumes for an address without one."""
+"""The host that means all interfaces. Go uses it for an address that has no host."""
 
 
 class OutboundStreams:
@@ -39,7 +39,7 @@ class OutboundStreams:
         self._wheel = wheel
         self._ports: dict[MajulaForward, IListeningPort] = {}
         self._registered: dict[str, MajulaForward] = {}
-        """Registered forwards, keyed by code or, if they have none, by address."""
+        """The registered port forwards. The key is the forward's code, or its address if it has no code."""
         self._stopped = False
 
     def listen(self, forward: MajulaForward) -> None:

@@ -1,7 +1,10 @@
 """Majula's dynamic proxy, which maps paths of the API's listeners to servers behind linked nodes.
 
-Each map is a pool of relay's reverse proxy. The map with the longest path wins, and then the one with the most
-conditions. A condition is a query parameter with a value, with ``~VALUE`` for any other value, or with "" for any.
+A map forwards the requests under one path, and is implemented as a backend pool in relay's reverse proxy. If several
+maps match a request, the one with the longest path is used. Ties go to the map with the most conditions.
+
+A condition tests one query parameter. ``VALUE`` matches only that value, ``~VALUE`` matches every other value, and ""
+matches any value.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ if TYPE_CHECKING:
 
 PORTS: Final = {"http": 80, "https": 443}
 API: Final = "/majula/"
-"""Never forwarded, so that a map of ``/`` can be stopped again."""
+"""The API's own path. It is never forwarded, so the API can still be used to stop a map of ``/``."""
 
 Key = tuple[str, tuple[tuple[str, str], ...]]
 """A map's path without a trailing slash, and its conditions."""
@@ -61,7 +64,7 @@ class PathMaps:
         self._reactor = reactor
         self._proxy = proxy
         self._maps: dict[Key, _Map] = {}
-        """In the order in which they are tried."""
+        """The maps, in the order in which they are tried."""
         self._numbers = count(1)
 
     def execute(self, action: str, args: Args) -> object:
@@ -122,7 +125,10 @@ class PathMaps:
 
 
 def _has_api_key(head: ParsedHead) -> bool:
-    """Return whether a request is meant for relay. A map of ``/`` must not pass an operator's key to its server."""
+    """Return whether a request is meant for relay. Such a request carries an API key.
+
+    It must not be forwarded, or a map of ``/`` would reveal an operator's key to the mapped server.
+    """
     given = [value.decode("latin-1") for name, value in head.headers if name in (b"authorization", b"x-api-key")]
     given += [value for name, value in parse_qsl(head.query) if name == "api_key"]
     return any(looks_like_key(word) for each in given for word in each.split())

@@ -94,7 +94,7 @@ class MajulaService(NodeService):
         return self.maps
 
     def connector(self, node: str, address: str) -> Connector:
-        """Return the reverse proxy's connector for the server at ``address``, as ``node`` sees it."""
+        """Return a connector through which the reverse proxy reaches ``address`` by way of the Majula node ``node``."""
         from relay.node.compat.majula.backend import LinkedNodeConnector
 
         return LinkedNodeConnector(self.network.streams, self._node.reactor, node, address)
@@ -124,14 +124,17 @@ class MajulaService(NodeService):
             context.limits, context.timing, context.slow = config.limits, config.timing, config.slow
 
     def tick(self, now_s: float) -> None:
-        """Run the network's periodic work: heartbeats, routing and flooding."""
+        """Run the Majula network's periodic work, such as sending heartbeats and updating routes."""
         self.network.tick()
         self.learners.tick()
         if self.signaling is not None:
             self.signaling.tick()
 
     def drain(self) -> None:
-        """Stop dialling and accepting, and reset the streams. Links are closed with the other connections."""
+        """Stop opening and accepting connections, and reset the streams.
+
+        The links to other Majula nodes are closed later, together with the node's other connections.
+        """
         for each in self._diallers:
             each.stop()
         self.starts.stop()

@@ -4,8 +4,8 @@
     requester ◀─ the target's public address ─ server ◀─ target
     requester ── KCP ───────────────────────────────────▶ target
 
-relay accepts all such links on one UDP port. It asks the server for that port's public address every few seconds, which
-also keeps the NAT mapping open.
+relay accepts all such links on one UDP port. Every few seconds, it asks the server for that port's public address.
+These requests also keep the NAT mapping open.
 """
 
 from __future__ import annotations
@@ -152,7 +152,7 @@ class SignaledLinks:
         self._dialers: dict[str, tuple[PeerDialer, str]] = {}
         """The most recent link to each node, and the address that it leads to."""
         self._wanted = dict.fromkeys(options.peers, 0.0)
-        """The nodes to stay linked to, and the time from which each may be requested again."""
+        """The nodes to which relay keeps a link. Each value is the earliest time for the next link request."""
 
     def start(self) -> None:
         """Open the UDP port and connect to the server. Raises ``ConfigError``."""
@@ -254,7 +254,7 @@ class SignaledLinks:
             self._pending.pop(data.invoke_id).callback(data)
 
     def lost(self, reason: str) -> None:
-        """Fail the pending requests and schedule the next attempt, after a lost connection or a failed attempt."""
+        """Handle a lost connection or a failed attempt: fail the pending requests, and schedule the next attempt."""
         self._connection, self._registered = None, False
         if not self._stopped:
             self._attempt_s = self._runtime.now() + self._options.reconnect_s

@@ -36,7 +36,10 @@ UNKNOWN_HOST: Final = "0.0.0.0"
 
 @implementer(IPushProducer)
 class StreamSocket(protocol.Protocol):
-    """Joins a TCP connection to the Majula stream ``stub``, which stays paused until the connection is made."""
+    """Joins a TCP connection to a Majula stream.
+
+    ``stub`` is the local end of the stream. It stays paused until the TCP connection has been made.
+    """
 
     transport: Any
 
@@ -119,8 +122,8 @@ class TargetConnector:
     async def open(self, node: str, peer: str, address: str, code: str, made: Callable[[Stub], None]) -> None:
         """Connect a stream from ``node`` to a target, or raise ``RelayError``.
 
-        The target is identified by its address or its code. ``peer`` is the stub on the remote node. ``made`` is called
-        with the local stub before any data is transferred.
+        The target is selected from ``majula.targets`` by its ``address`` or its ``code``. ``peer`` is the stub on the
+        remote node. ``made`` is called with the local stub before any data is transferred.
         """
         network = self._network
         for target in network.options.targets:

@@ -81,9 +81,9 @@ class ProxyListener:
 class ProxyRuntime:
     """Owns the reverse proxy, the versions of its routing table and its ACME certificate orders.
 
-    It also owns the driver, which controls an external proxy if one is configured.
+    If an external proxy such as HAProxy or nginx is configured, this class also owns the driver that controls it.
 
-    With several workers, only the primary worker proxies requests. The others hand their connections to it. The
+    With several workers, only the primary worker proxies requests. The other workers hand their connections to it. The
     constructor may raise ``ConfigError``.
     """
 
@@ -137,7 +137,10 @@ class ProxyRuntime:
             raise errors.Conflict("; ".join(found[:PROBLEMS_MAX]))
 
     async def change(self, table: Table, by: str, what: str) -> Version:
-        """Save and activate ``table``, and return its version once the driver uses it. May raise ``RelayError``."""
+        """Save ``table`` as a new version and activate it. Return that version. May raise ``RelayError``.
+
+        If there is an external proxy, wait until it uses the new table.
+        """
         self.check(table)
         self.versions.add(table, time.time(), by, what)
         version = self.versions.newest
@@ -191,7 +194,8 @@ class ProxyRuntime:
             raise errors.ConfigError(str(error)) from None
 
     def _missing_links(self, table: Table) -> Iterator[str]:
-        """Yield an error message for each pool that needs Majula links if the node was started without them."""
+        """Yield an error for each pool that has a backend behind a Majula node, if Majula was not enabled at start-up.
+        """
         for index, pool in enumerate(table.pools):
             if not self._has_links and any(each.address.startswith(MAJULA_NODE) for each in pool.backends):
                 yield f"pools[{index}].backends: links need majula.token, and a restart after it is set"

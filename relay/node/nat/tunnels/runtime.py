@@ -61,7 +61,10 @@ class TunnelRuntime:
         return [_shown(tunnel) for name in names for tunnel in name.tunnels]
 
     async def ask(self, wanted: OpenTunnel, realm: str) -> str:
-        """Ask the user's newest client to open a tunnel, and return its URL. May raise ``RelayError``."""
+        """Ask the user's most recently connected client to open a tunnel.
+
+        Return the tunnel's URL. May raise ``RelayError``.
+        """
         sessions = [each.session for each in self.registry.carriers.values() if each.owner == (realm, wanted.user)]
         found = [each for each in sessions if each is not None and wanted.device in ("", each.device)]
         if not found:

@@ -78,7 +78,10 @@ class TunnelService(NodeService):
             self.made.end("the node has stopped")
 
     def _check_access(self, session: Session, name: str) -> None:
-        """Allow any session to call the procedures if tunnels are enabled. Permissions are checked per name."""
+        """Allow any session to call the tunnel procedures, provided that tunnels are enabled.
+
+        Permissions are checked later, for each tunnel name.
+        """
         if not self._on:
             raise errors.Unsupported(OFF)
 

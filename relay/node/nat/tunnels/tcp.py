@@ -25,7 +25,7 @@ BACKLOG: Final = 4096
 HEADER_S: Final = 10.0
 """The timeout for receiving a PROXY header."""
 CLOSE_S: Final = 30.0
-"""The timeout for an external client to read the last bytes."""
+"""How long an external client may take to read the remaining data after its tunnel stream has closed."""
 
 
 class TcpIngress(protocol.ServerFactory):
@@ -61,7 +61,7 @@ class TcpIngress(protocol.ServerFactory):
         self._listening.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def changed(self) -> None:
-        """Do nothing, because a tunnel is chosen for each new connection."""
+        """Do nothing when the set of tunnels changes, because each new connection chooses its tunnel afresh."""
 
     def secret_for(self, tunnel: Tunnel) -> bytes:
         """Return no secret, because TCP tunnels have no datagram path."""

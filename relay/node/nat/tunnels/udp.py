@@ -91,7 +91,11 @@ class UdpIngress(TimerEntry):
         self._socket.close()
 
     def expire(self) -> None:
-        """Drop idle flows. Replies do not count as activity, because the source address may be forged."""
+        """Drop idle flows.
+
+        Only datagrams from the external address keep a flow alive. Replies to that address do not, because the address
+        may have been forged.
+        """
         oldest = self._wheel.clock.seconds() - self._config().flow_idle_s
         self._keep(lambda flow: flow.used_at > oldest)
         self._wheel.add(self, SWEEP_S)

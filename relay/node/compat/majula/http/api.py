@@ -1,6 +1,7 @@
 """The HTTP endpoints under ``/majula``.
 
-Parameters come from a JSON body, a form and the query string, with later sources taking precedence.
+Parameters can be given in the body, as JSON or as a form, and in the query string. If a parameter is in both, the query
+string takes precedence.
 
 Non-streaming requests have no session. Their client ID is only validated and echoed back, so they do not affect a
 connected client that has the same ID.
@@ -143,7 +144,7 @@ def parameters(request: Request, body: bytes) -> Args:
 async def _as_majula(outcome: Awaitable[object]) -> object:
     """Await an operation, and convert its errors to the HTTP statuses that Majula uses.
 
-    Majula responds with 500 to most errors unless the request itself is malformed.
+    Majula reports most errors with the status 500. The main exception is a malformed request.
     """
     try:
         return await outcome

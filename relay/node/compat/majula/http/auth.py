@@ -1,13 +1,13 @@
 """Authenticates requests to Majula's APIs, which have no authentication of their own.
 
-- Pages from origins outside ``websocket.origins`` get a 403, even through an image or a link, because Majula
-  changes state with GET requests.
+- A request from a web page whose origin is not in ``websocket.origins`` gets a 403. This includes requests caused by an
+  image or a link, because Majula's GET requests can change state.
 - API keys, client tokens and certificates work as in the other APIs (``relay.admin.auth``).
-- Local requests without credentials follow ``api.this_machine``. With ``auto``, they get the permissions of an
-  anonymous client.
+- The setting ``api.this_machine`` decides what local requests without credentials may do. If it is ``auto``, they get
+  the permissions of an anonymous client.
 
-A session with a client ID receives that user's messages and acts as that user, so an API key needs the ``operate`` role
-to open one.
+A client ID is treated as a user name. A session that has one receives that user's messages and acts as that user. An
+API key therefore needs the ``operate`` role to open such a session.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def reader(caller: Caller) -> Caller:
 def admit(caller: Caller, user: str) -> tuple[Identity | None, str]:
     """Return the identity or token for a new session, as ``relay.dialects.majula.login.Admit`` requires.
 
-    An empty ``user`` requests a session that only receives.
+    If ``user`` is empty, the session can only receive messages.
     """
     if caller.token or caller.source == ANONYMOUS:
         return None, caller.token

@@ -1,7 +1,7 @@
 """Implements Majula's Raft groups and elections on relay's cluster (docs/guides/key-value.md).
 
 Key ``k`` of group ``g`` is stored as JSON under ``majula/g/k``, and a write is acknowledged once a majority has it.
-Election ``g`` is named ``majula.g``, and the node itself is the candidate.
+Election ``g`` is named ``majula.g``, and its candidate is the relay node itself rather than the client.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 RAFT: Final = Permissions(Permit(call=("$raft.put", "$raft.get", "$raft.delete")))
 STATES: Final = {"standby": 1, "on-duty": 2}
-"""Majula's numbers for candidate states. Any other state is 0, "busy"."""
+"""Maps the states of an election candidate to Majula's numbers. Any other state is reported as 0 ("busy")."""
 OVERTIME_MS: Final = 3000
 NO_GROUP: Final = "选举组不存在"
 """Majula's own error message for "the election group does not exist"."""
@@ -58,7 +58,7 @@ class RaftGroupApi:
         self._elections = elections
         self._here = here
         self._joined: dict[str, _Joined] = {}
-        """The elections joined, bounded by the candidacy limit of ``elections``."""
+        """The elections that the node has joined. Their number is bounded by the node's limit on candidacies."""
 
     async def keys(self, action: str, caller: Caller, args: Args) -> Args:
         """Run the key action ``put``, ``delete`` or ``get``."""

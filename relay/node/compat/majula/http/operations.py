@@ -58,10 +58,13 @@ METHODS: Final = {
     "REGISTER_FRP": "frp/register", "REGISTER_FRP_WITH_ADDR": "frp/register",
     "START_FRP_LISTENER_WITH_REGISTRATION": "frp/start", "START_FRP_LISTENER_WITH_LOCAL_ADDR": "frp/start",
 }  # fmt: skip
-"""Maps each WebSocket package method to the equivalent HTTP path."""
+"""Maps the method of each WebSocket message (a "package" in Majula) to the equivalent HTTP path."""
 BY_PATH: Final = frozenset((*METHODS.values(), "map", "map/list")) - {"frp/register", "frp/start"}
 ADMIN: Final = ("frp", "upload", "download", "map")
-"""The paths that reach other hosts or files. Like relay's own ``tunnel.open``, they need the role ``admin``."""
+"""The API paths that give access to other hosts or to files.
+
+They require the role ``admin``, as relay's own ``tunnel.open`` does.
+"""
 
 
 class MajulaOperations:
@@ -261,12 +264,12 @@ class WebSocketBackend:
         return self._operations.config
 
     def perform(self, method: str, args: Args, done: Done) -> None:
-        """Run a package's method and pass the outcome to ``done``. Unknown methods are ignored."""
+        """Run the method of a WebSocket message, and pass the outcome to ``done``. Unknown methods are ignored."""
         if method in METHODS:
             self._begin(lambda: self._operations.perform(method, self._caller, args), done)
 
     def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
-        """Start a built-in function and return True, or return False if the call is not for one."""
+        """If the call is for a built-in function, start that function and return True. Otherwise return False."""
         taken = function == ALL_FUNCTIONS if provided else function in OWN
         if taken:
             self._begin(lambda: self._operations.built_in(self._caller, function, args), done)

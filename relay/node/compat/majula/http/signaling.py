@@ -1,7 +1,7 @@
 """The HTTP endpoints of Majula's signaling server.
 
-The server lists Majula nodes. It finds those that are online by looking at the sessions on all relay nodes. Each
-listener keeps its own record of those that have gone offline.
+The server lists the Majula nodes that have registered with it. To find the Majula nodes that are online, it queries the
+sessions of all relay nodes. Majula nodes that have gone offline are remembered separately by each listener.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ from relay.node.compat.majula.http.auth import ApiAccess, admit, answer, guarded
 from relay.protocols.http.streaming import arrival_of, upgraded
 
 HEALTH_S: Final = 1.0
-"""How long the health counts are cached, because that endpoint needs no authentication."""
+"""How long the counts in the ``/api/health`` response are cached.
+
+The endpoint needs no authentication, so the cache limits the load that its callers can cause.
+"""
 
 
 class SignalingApi:
