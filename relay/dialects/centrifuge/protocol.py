@@ -18,7 +18,7 @@ from relay.dialects.centrifuge import codes, replies
 from relay.dialects.centrifuge import commands as c
 from relay.dialects.centrifuge.channels import Subscription, channel_of, is_private
 from relay.dialects.centrifuge.client_info import shown
-from relay.dialects.centrifuge.codes import BAD_COMMAND, INVALID_TOKEN, CentrifugeProtocolError
+from relay.dialects.centrifuge.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.dialects.centrifuge.encodings import JSON, PROTOBUF, Encoding, Json
 from relay.dialects.centrifuge.pushes import EncodedPush, JsonPush, ProtobufPush, publication, push
 from relay.dialects.centrifuge.replies import PendingCommand, PendingSubscription
@@ -193,8 +193,7 @@ class CentrifugeProtocol(DialectProtocol):
             self._joined(asked, message)
         elif message.kind == kinds.ERROR:
             if type(request) is c.Refresh:
-                expired = message.get(kinds.ERROR_CODE) == Expired.code
-                self._end(codes.EXPIRED if expired else INVALID_TOKEN)
+                self._refresh_failed(message)
             else:
                 self._write_reply({"id": asked.id, "error": codes.error_of(message)})
         elif type(request) is c.History:
@@ -214,7 +213,8 @@ class CentrifugeProtocol(DialectProtocol):
         before, claims = self._requests.claims, asked.detail
         self._requests.claims = claims
         if {*claims.channels, *claims.subs} != {*before.channels, *before.subs}:
-            self._end(codes.INSUFFICIENT)
+            self._close = self._close or codes.INSUFFICIENT
+            self.line.disconnect(kinds.NORMAL, "the refreshed token lists different channels")
         left_ms = msgspec.json.decode(message.body)["expires_in_ms"]
         return self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
 
@@ -295,10 +295,12 @@ class CentrifugeProtocol(DialectProtocol):
             document = {"id": self._connect_id, "error": codes.error(codes.TOKEN_EXPIRED)}
             self.line.write(self.form.write(document))
 
-    def _end(self, code: int) -> None:
-        """Close the connection."""
-        self._close = self._close or code
-        self.line.overflow()
+    def _refresh_failed(self, error: Message) -> None:
+        """Close the connection. The SDK reconnects unless the close code says that the token is invalid."""
+        reason = kinds.UNAVAILABLE if error.get(kinds.TEMPORARY) else kinds.UNAUTHORIZED
+        if error.get(kinds.ERROR_CODE) == Expired.code:
+            reason = kinds.EXPIRED
+        self.line.disconnect(reason, f"the token could not be refreshed: {codes.text_of(error)}")
 
     def joined(self, name: str) -> None:
         if not names.is_pattern(name) and name not in self._requests.channels:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import random
+from unittest import mock
 
 import msgspec
 from hypothesis import given
@@ -13,7 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.dialects.centrifuge import commands
 from relay.dialects.centrifuge.channels import channel_of, name_of
-from relay.errors import RemoteProtocolError
+from relay.errors import Expired, RemoteProtocolError, Unauthenticated, Unavailable
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fixtures.centrifuge import CentrifugeClient, CentrifugeNode, Json
 from relay.test.support.strategies import runs
@@ -154,6 +155,21 @@ class Sessions(SynchronousTestCase):
         self.assertIn("refresh", client.ask(refresh={"token": token}))
         client.say({"id": 9, "refresh": {"token": "e30.eyJjaGFubmVscyI6WyJiIl19.x"}})
         self.assertEqual(self.closed(client), 3010)
+        self.assertEqual(self.node.core.gate.metrics.closes["slow_consumer"], 0)
+
+    def test_failed_refresh(self) -> None:
+        """The close is recorded with its cause, and a temporary failure lets the SDK reconnect."""
+        closes = []
+        self.node.core.gate.on_closed = lambda peer, session, reason, text: closes.append((reason, text))
+        for error, reason, code in (
+            (Expired("too old"), kinds.EXPIRED, 3005), (Unauthenticated("bad signature"), kinds.UNAUTHORIZED, 3500),
+            (Unavailable("no key set"), kinds.UNAVAILABLE, 3004),
+        ):  # fmt: skip
+            client = self.node.client()
+            with mock.patch.object(self.node.core.gate, "identify", side_effect=error):
+                client.say({"id": 9, "refresh": {"token": token()}})
+            self.assertEqual(self.closed(client), code)
+            self.assertEqual(closes.pop(), (reason, f"the token could not be refreshed: {error}"))
 
     def test_connection_and_channel_info_are_shared(self) -> None:
         """What others see of the connection, and of one subscription; the server has a word for the client, too."""
