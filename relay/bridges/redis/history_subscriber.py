@@ -10,7 +10,7 @@ lost and restored independently.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Final
@@ -24,11 +24,13 @@ Tell = Callable[[str, str, str, Publication], object]
 Place = tuple[str, str]
 """A realm and a channel."""
 
-CHANNELS_MAX: Final = 10_000
+CHANNELS_MAX: Final = 100_000
 """The maximum number of channels whose last delivered offset is remembered.
 
 If a channel's offset is not remembered, its catch-up fetches the publications since the time of the disconnection.
 """
+CHANNELS_IDLE_MAX: Final = 10_000
+"""Above this number of channels, the offsets of those without a publication in the last ``SLACK_MS`` are evicted."""
 HELD_MAX: Final = 1000
 READS_MAX: Final = 32
 PAGE: Final = 500
@@ -48,15 +50,17 @@ class _Position:
     Attributes:
         latest_ms: The latest time among the delivered publications.
         retired: The channel's previous epoch. An epoch is the ID of a channel's log on one primary.
+        stale: Whether the channel was not caught up after an outage, because it had no subscribers.
     """
 
-    __slots__ = ("epoch", "latest_ms", "offset", "retired")
+    __slots__ = ("epoch", "latest_ms", "offset", "retired", "stale")
 
     def __init__(self, epoch: str) -> None:
         self.epoch = epoch
         self.offset = 0
         self.latest_ms = 0
         self.retired = ""
+        self.stale = False
 
     def move(self, epoch: str, offset: int) -> None:
         if epoch != self.epoch:
@@ -90,11 +94,13 @@ class RedisHistorySubscriber:
         followed: Returns the Redis-backed channels that have local subscribers. Its argument lists the channels that
             have had publications so far, so that it can match them against pattern subscriptions.
         partition: Returns the partition of a realm's channel.
+        silent_s: How long a subscription may have been dead before its loss is reported.
     """
 
     def __init__(
         self, history: IHistory, tell: Tell, followed: Callable[[Iterable[Place]], Iterable[Place]],
         clock: IReactorTime, now_ms: Callable[[], int], partition: Callable[[str, str], int] = lambda realm, name: 0,
+        silent_s: float = 0.0,
     ) -> None:  # fmt: skip
         self._history = history
         self._tell = tell
@@ -102,7 +108,11 @@ class RedisHistorySubscriber:
         self._clock = clock
         self._now_ms = now_ms
         self._partition = partition
-        self._newest: dict[Place, _Position] = {}
+        self._silent_ms = int(silent_s * 1000)
+        self._newest: OrderedDict[Place, _Position] = OrderedDict()
+        """The channels' positions, least recently used first."""
+        self._evicted_ms: dict[int, int] = {}
+        """For each partition, the time of the latest publication whose channel's position has been evicted."""
         self._behind: dict[Place, ChannelCatchUp] = {}
         self._waiting: deque[ChannelCatchUp] = deque()
         self._reads = 0
@@ -134,14 +144,31 @@ class RedisHistorySubscriber:
         newest = self._newest
         last = newest.get(place)
         if last is None:
-            if len(newest) >= CHANNELS_MAX:
-                del newest[next(iter(newest))]
+            self._evict()
             last = newest[place] = _Position(epoch)
         elif publication.offset <= last.offset and epoch == last.epoch:
             return  # a catch-up read it before it arrived on the subscription
+        newest.move_to_end(place)
         last.move(epoch, publication.offset)
+        last.stale = False
         last.latest_ms = max(last.latest_ms, publication.at_ms)
         self._tell(*place, epoch, publication)
+
+    def _evict(self) -> None:
+        """Make room for another position.
+
+        Recent positions are kept if possible. Without its position, only the nodes' clocks can tell a channel's
+        delivered publications from its missed ones.
+        """
+        newest = self._newest
+        while len(newest) >= min(CHANNELS_IDLE_MAX, CHANNELS_MAX):
+            place, last = next(iter(newest.items()))
+            if len(newest) < CHANNELS_MAX and last.latest_ms >= self._now_ms() - SLACK_MS:
+                return
+            del newest[place]
+            partition = self._partition(*place)
+            delivered_ms = min(last.latest_ms, self._now_ms())  # the publishing node's clock may be far ahead
+            self._evicted_ms[partition] = max(self._evicted_ms.get(partition, 0), delivered_ms)
 
     # --- catching up after a disconnect -------------------------------------------------------------------------------
 
@@ -153,7 +180,7 @@ class RedisHistorySubscriber:
         changed = set(partitions)
         if not so:
             for each in changed:
-                self._lost_at_ms.setdefault(each, self._now_ms())
+                self._lost_at_ms.setdefault(each, self._now_ms() - self._silent_ms)
             self._subscribed -= changed
             return
         self._subscribed |= changed
@@ -163,17 +190,24 @@ class RedisHistorySubscriber:
                 reading.more = True  # its last page may predate this outage
         self._waiting.extend(each for each in self._parked if each.partition in changed)
         self._parked = [each for each in self._parked if each.partition not in changed]
-        for place in set(self._followed(self._newest)):
+        followed = set(self._followed(self._newest))
+        for place, last in self._newest.items():
+            if place not in followed and self._partition(*place) in changed:
+                last.stale = True
+        for place in followed:
             partition = self._partition(*place)
             if partition in changed and place not in self._behind:
                 self._catch_up(place, lost_at_ms[partition] - SLACK_MS)
         self._start_reads()
 
     def _catch_up(self, place: Place, since_ms: int) -> None:
-        """Queue a catch-up from the channel's position, or from ``since_ms`` if the position is unknown."""
-        last = self._newest.get(place)
-        start = ("", 0, since_ms) if last is None else (last.epoch, last.offset, 0)
-        reading = self._behind[place] = ChannelCatchUp(place, self._partition(*place), *start)
+        """Queue a catch-up from the channel's position, or from ``since_ms`` if the position is unknown or stale."""
+        last, partition = self._newest.get(place), self._partition(*place)
+        if last is None:
+            start = "", 0, max(since_ms, self._evicted_ms.get(partition, 0) + 1)
+        else:
+            start = last.epoch, last.offset, since_ms if last.stale else 0
+        reading = self._behind[place] = ChannelCatchUp(place, partition, *start)
         self._waiting.append(reading)
 
     def _start_reads(self) -> None:
@@ -238,7 +272,7 @@ class RedisHistorySubscriber:
                 return
             if page.epoch == epoch:
                 reading.after = min(reading.after, page.last, *(each.offset - 1 for each in page.publications))
-                reading.epoch, reading.since_ms = epoch, 0
+                reading.epoch = epoch
                 if last is not None:
                     last.move(epoch, reading.after)
             self._read(reading)

@@ -79,7 +79,7 @@ class RedisService(LeaderlessStatus, NodeService):
         assert history is not None
         place = RedisHistorySubscriber(
             history, self._core.router.histories.told, self._followed, node.reactor, lambda: int(time.time() * 1000),
-            history.partition,
+            history.partition, config.silent_s,
         )  # fmt: skip
 
         def heard(content: bytes) -> None:

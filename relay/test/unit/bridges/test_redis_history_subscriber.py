@@ -33,7 +33,7 @@ class Missed(SynchronousTestCase):
         history = cast(IHistory, self)
         self.told = RedisHistorySubscriber(
             history, self.give, lambda known: {("r", "a"), *known}, self.clock, self.now_ms,
-            lambda realm, channel: int(channel == "z"),
+            lambda realm, channel: int(channel == "z"), silent_s=30,
         )  # fmt: skip
 
     def now_ms(self) -> int:
@@ -129,6 +129,55 @@ class Missed(SynchronousTestCase):
         self.given.clear()
         self.told.hears(True)
         self.assertEqual(sorted(self.given), [("a", 2), ("f", 2)])
+
+    def test_evicted_position_repeats_nothing(self) -> None:
+        """A channel whose position was evicted is caught up from after the publications that were delivered."""
+        self.patch(history_subscriber, "CHANNELS_MAX", 2)
+        for name in "abc":
+            self.store(name, 1)
+        self.told.hears(False)
+        self.clock.advance(1)
+        self.store("a", 1, heard=False)
+        self.told.hears(True)
+        self.assertEqual([offset for name, offset in self.given if name == "a"], [1, 2])
+
+    def test_active_channel_keeps_its_position(self) -> None:
+        """The position that has been unused for longest is evicted, not the one that was created first."""
+        self.patch(history_subscriber, "CHANNELS_MAX", 2)
+        for name in "bcbd":
+            self.store(name, 1)
+        self.told.hears(False)
+        self.store("b", 1, heard=False)
+        self.told.hears(True)
+        self.assertEqual(self.given[-1], ("b", 3))
+
+    def test_connection_that_died_silently(self) -> None:
+        """The catch-up covers the time that it took to notice the loss."""
+        self.told.hears(True)
+        self.clock.advance(100)
+        self.store("a", 1, heard=False)
+        self.clock.advance(30)
+        self.told.hears(False)
+        self.told.hears(True)
+        self.assertEqual(self.given, [("a", 1)])
+
+    def test_earlier_outage_is_not_replayed_to_later_subscribers(self) -> None:
+        """What a channel missed while it had no subscribers is not delivered after the next outage."""
+        followed: set[tuple[str, str]] = set()
+        self.told = RedisHistorySubscriber(
+            cast(IHistory, self), self.give, lambda known: followed, self.clock, self.now_ms
+        )  # fmt: skip
+        self.store("a", 1)
+        self.told.hears(False)
+        self.store("a", 1, heard=False)
+        self.told.hears(True)
+        self.clock.advance(3600)
+        followed.add(("r", "a"))
+        self.lineage = "two"
+        self.told.hears(False)
+        self.store("a", 1, heard=False)
+        self.told.hears(True)
+        self.assertEqual(self.given, [("a", 1), ("a", 3)])
 
     def test_publication_that_was_already_fetched_is_not_delivered_again(self) -> None:
         """A read can overtake the subscription, because they use different connections."""
