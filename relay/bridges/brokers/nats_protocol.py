@@ -90,7 +90,7 @@ class NatsProtocol(Protocol):
         """Flush pending writes and close the connection."""
         if self._line is not None and not self.error:
             self._line.loseConnection()
-            self._params.reactor.callLater(0.1, self._line.abortConnection)  # in case the server has stopped reading
+            self._params.reactor.callLater(0.1, self._abort)  # in case the server has stopped reading
         self._end("closed")
 
     def check(self) -> None:
@@ -153,6 +153,7 @@ class NatsProtocol(Protocol):
             self._pieces = [data[used:]] if used < len(data) else []
 
     def connectionLost(self, reason: Failure | None = None) -> None:
+        self.connected = 0
         self._end("connection lost" if reason is None else reason.getErrorMessage().rstrip("."))
 
     # ---
@@ -234,7 +235,11 @@ class NatsProtocol(Protocol):
 
     def _give_up(self, why: str) -> None:
         self._end(why)
-        self._line.abortConnection()
+        self._abort()
+
+    def _abort(self) -> None:
+        if self.connected:  # Twisted cannot abort a closed TLS transport
+            self._line.abortConnection()
 
     def _end(self, why: str) -> None:
         if self.error:

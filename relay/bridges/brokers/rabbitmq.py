@@ -35,6 +35,11 @@ KEY: Final = "relay-key"
 """The header that carries a record's key. The AMQP routing key is used for the record's topic."""
 SHORT_BYTES_MAX: Final = 255
 """Maximum length of a routing key or message ID."""
+MESSAGE_BYTES_MAX: Final = 512 << 20
+"""The largest message that RabbitMQ can be configured to allow.
+
+pika closes the connection on a message above its own limit. The broker would redeliver it, and stall the source.
+"""
 PERSISTENT: Final = 2
 FRAME_OVERHEAD_BYTES: Final = 20
 """The number of bytes that a content header frame needs in addition to the message's properties."""
@@ -84,7 +89,7 @@ class _Connection(Protocol):
         login = pika.PlainCredentials(broker.username or "guest", broker.password or "guest")
         parameters = pika.ConnectionParameters(
             virtual_host=broker.virtual_host, credentials=login, heartbeat=round(broker.timeout_s),
-            client_properties={"connection_name": site.own_name},
+            client_properties={"connection_name": site.own_name}, max_inbound_message_body_size=MESSAGE_BYTES_MAX,
         )  # fmt: skip
         self._connection = _TwistedConnectionAdapter(parameters, self.answered, self._ended, self._ended, site.reactor)
         self._connection.add_on_connection_blocked_callback(self._blocked)

@@ -111,7 +111,9 @@ class Source(ReconnectingService):
             raise lost
 
     def _is_new(self, record: BrokerRecord) -> bool:
-        if not self.config.own and record.headers.get(ORIGIN) == self.site.broker.group:
+        # A wildcard may match the dead-letter topic, whose records would fail and be written there again, forever.
+        wants_own = self.config.own and record.topic != self.config.dead_topic
+        if not wants_own and record.headers.get(ORIGIN) == self.site.broker.group:
             return False
         return not record.id or _mark(record) not in self._recent
 
@@ -188,6 +190,9 @@ class Source(ReconnectingService):
         for (record, why), rejection in zip(dead, rejections, strict=True):
             if rejection is None or rejection.final:
                 self.counts.dropped["dead" if rejection is None else "refused"] += 1
+                if topic and rejection is not None:
+                    fate = f"is dropped, because dead_topic {topic} rejected it: {rejection.why}"
+                    self.report("dropped", f"{record.id or 'a message'} from {record.topic!r} {fate}")
                 self._remember(record)
             else:
                 self.report("dead_topic", f"waiting for dead_topic {topic}: {rejection.why}")

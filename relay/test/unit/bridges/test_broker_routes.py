@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import yaml
 from twisted.internet.defer import Deferred, fail
+from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
@@ -226,6 +227,24 @@ class SourceTests(SynchronousTestCase):
         world.broker.refuse, world.broker.away = lambda record: None, False
         world.core.pass_time(6)
         self.assertEqual((world.broker.committed, world.broker.values()), (["2", "1"], [b"a"]))
+
+    def test_own_dead_letter_is_not_read_again(self):
+        """A source whose wildcard matches its dead-letter topic does not dead-letter the same message forever."""
+        world = World().source(channel="{key}", dead_topic="dead", own=True)
+        world.comes(BrokerRecord("t", b"a", id="1"))
+        world.comes(msgspec.structs.replace(world.broker.written[0], id="2"))
+        self.assertEqual((world.broker.committed, world.broker.values()), (["1", "2"], [b"a"]))
+
+    def test_rejected_dead_letter_is_logged(self):
+        """The log says that a message was dropped if the dead-letter topic can never accept it."""
+        events = []
+        globalLogPublisher.addObserver(events.append)
+        self.addCleanup(globalLogPublisher.removeObserver, events.append)
+        world = World().source(channel="{key}", dead_topic="dead")
+        world.broker.refuse = lambda record: RecordRejection("too large", final=True)
+        world.comes(BrokerRecord("t", b"a", id="1"))
+        self.assertEqual((world.broker.committed, world.counts.dropped["refused"]), (["1"], 1))
+        self.assertIn("is dropped, because dead_topic dead rejected it: too large", formatEvent(events[-1]))
 
     def test_failed_store_is_not_acknowledged(self):
         """A temporary error and an unknown outcome are retried, and nothing is acknowledged meanwhile."""
