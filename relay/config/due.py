@@ -80,8 +80,7 @@ class Due(Section, frozen=True, kw_only=True):
 
 
 class DuePeer(Section, frozen=True, kw_only=True):
-    """A node or gate (gateway) of a due cluster whose address is configured here instead of being found in a registry.
-    """
+    """A due node or gate (gateway) whose address is configured here instead of being found in a registry."""
 
     id: Annotated[Name, Meta(description="the peer's instance id")]
     address: Annotated[Text, Meta(description="`HOST:PORT` on which the peer accepts links")]

@@ -14,7 +14,7 @@ ALL = ("**",)
 
 
 class MajulaTarget(Section, frozen=True, kw_only=True):
-    """A service that Majula nodes linked to relay may connect to."""
+    """A service that linked Majula nodes are allowed to reach through relay."""
 
     address: Annotated[
         Text, Meta(description="`HOST:PORT`, exactly as the nodes ask for it, or `tunnel:NAME` for a client's tunnel")

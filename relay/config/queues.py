@@ -10,7 +10,7 @@ from relay.config.types import Count, Name, Positive, PositiveSeconds, Seconds, 
 class QueueRule(Section, frozen=True, kw_only=True):
     """Options for the queues that match a pattern. The first matching rule applies.
 
-    In these rules, users' inboxes have the name `$inbox`. Only a pattern that starts with `$` can match it.
+    In these rules, every user's inbox has the name `$inbox`. Only a pattern that starts with `$` can match that name.
     """
 
     pattern: Annotated[Name, Meta(description="name or pattern of queues")]

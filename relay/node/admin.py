@@ -128,8 +128,7 @@ class AdminService(NodeService):
         self.refusals.count_max = config.api.refusals_max
 
     def tick(self, now_s: float) -> None:
-        """Take a sample of the statistics that the console shows, and remove the log level overrides that have expired.
-        """
+        """Sample the statistics that the console shows, and remove expired log level overrides."""
         self._levels.expire(now_s)
         self._figures.take()
         for sampler in self._samplers:

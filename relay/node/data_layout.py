@@ -1,4 +1,4 @@
-"""Locates a cluster's files in a node's data directory, and stops a node from starting if it would ignore them."""
+"""Locates a cluster's files in a node's data directory, and checks that the node will not ignore them."""
 
 from __future__ import annotations
 

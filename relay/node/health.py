@@ -101,7 +101,8 @@ class HealthService(NodeService):
         after_s = 0.0 if cluster is None else cluster.disconnect_after_s
         if after_s and not self._disconnected and now_s - self._since.get("majority", now_s) >= after_s:
             self._disconnected = True
-            # They may come back: if no node has a majority, this one still delivers plain messages.
+            # Clients may reconnect here. If no node has a majority, this node can still deliver messages that need no
+            # storage.
             self._admission.draining.disconnect_clients(DISCONNECT_OVER_S, NO_MAJORITY)
 
     def _appeared(self, problem: Problem) -> None:

@@ -147,7 +147,8 @@ class ListenerControl:
         others = tuple(each for each in config.listeners if each.label != label)
         wanted = msgspec.structs.replace(config, listeners=(*others, listener))
         _check(wanted, config)
-        # These services precede the listeners, and must know the new one's access rules before it accepts a client.
+        # These services come before the listeners, so ``changed`` does not reconfigure them. They must know the new
+        # listener's access rules before it accepts a client.
         gate, auth = self._node[AdmissionService].gate, self._node[AuthService]
         gate.listeners(wanted.listeners)
         try:

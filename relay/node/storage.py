@@ -68,7 +68,8 @@ class StorageService(NodeService):
         if self._store_full:
             yield disk_problem("a write to the store has failed because the disk is full")
         elif total and free < FREE_BYTES_MIN:
-            # A node that load balancers avoid receives no writes, so failed writes alone would not keep it unready.
+            # Check the free space too. Once the node is unready, load balancers send it no clients, so no more writes
+            # would fail and it would appear to have recovered.
             yield disk_problem(f"the disk of the data directory has only {free} bytes free")
         if self.stores.damage:
             yield Problem("damage", self.stores.damage)

@@ -1,7 +1,7 @@
 """Listeners and transports: the Twisted protocols and factories that connect sockets to the core.
 
 A listener is one configured address on which a node accepts clients. The core (``relay.core``) manages the clients'
-sessions and routes their messages. A connection reaches it through these layers:
+sessions and routes their messages. A connection reaches the core through these layers:
 
     listener ─▶ (PROXY header, TLS, secure channel) ─▶ detection ─┬─▶ stream ────▶ the core
                                                                   ├─▶ websocket ─▶ the core

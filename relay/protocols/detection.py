@@ -45,7 +45,7 @@ REFUSED: Final = {
     kinds.LIMIT: "the node or this address has reached its connection limit (limits.connections_max, "
     "limits.connections_per_address_max)",
 }
-"""Maps each reason for which admission control can reject a connection to a message."""
+"""The message for each reason for which admission control can reject a connection."""
 
 
 @implementer(IHandshakeListener)

@@ -55,9 +55,8 @@ class StreamOutput:
         self._paced = 0
         """The ``AHEAD`` flag of the message that the adapter is currently sending, or 0.
 
-        The flag is added to every frame that the adapter writes for that message.
-
-        It marks output whose sender limits its own rate, and which is therefore exempt from the slow-consumer limit.
+        The flag marks output whose sender limits its own rate. Such output is exempt from the slow-consumer limit. The
+        flag is added to every frame that the adapter writes for the message.
         """
 
     def ask(self, question: Any) -> Deferred[Any]:
@@ -128,7 +127,8 @@ class StreamOutput:
         else:
             # Neither part may be dropped without the other.
             outbox.send(head)
-            outbox.send(body, None, CONTROL | AHEAD)  # the transport had room, so the client is not slow yet
+            # The transport was not paused, so the body must not count towards the slow-consumer limit.
+            outbox.send(body, None, CONTROL | AHEAD)
 
     def changed(self) -> None:
         """Report a change in the protocol adapter's session state, so that it can be stored."""

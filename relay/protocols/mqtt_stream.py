@@ -26,8 +26,7 @@ if TYPE_CHECKING:
 
 
 class MqttStreamProtocol(DialectStreamProtocol):
-    """Offers the data of each read to the C fast path, and passes whatever that leaves unhandled to ``MqttProtocol``.
-    """
+    """Lets the C fast path handle as many packets of each read as it can, and passes the rest to ``MqttProtocol``."""
 
     __slots__ = ("_fast_path", "_framer", "_missing", "_size_max")
 
@@ -36,7 +35,8 @@ class MqttStreamProtocol(DialectStreamProtocol):
         gate = listener_context.gate
         self._fast_path = gate.lane if isinstance(gate, ConnectionAdmission) else None
         self._framer = dialect.framer
-        # These copy the adapter's state. Reading it from there would cause several cache misses for each packet.
+        # These attributes duplicate the adapter's state, because reading the originals would cause several CPU cache
+        # misses for each packet.
         self._missing = 0
         self._size_max = 0
         """The largest packet that the fast path may handle, or 0 if the fast path cannot be used for the next read."""

@@ -3,7 +3,7 @@
 Output goes through an outbox, which is the connection's queue of outgoing frames. Reading can be paused for several
 reasons at once, and resumes when all of them are cleared.
 
-Closing needs care. If a socket is closed while it has unread input, the kernel sends a TCP reset, and the client loses
+If a socket is closed while it has unread input, the kernel sends a TCP reset, and the client loses
 any data that it has not read yet. That data includes the goodbye frame, which tells the client why it was disconnected.
 With a plain ``loseConnection``, a client that is disconnected while it is sending would never learn the reason.
 
@@ -152,7 +152,7 @@ class Peer(BufferedPeer):
         """Install the core's slow-consumer callbacks. They are never called after the transport is lost."""
         if self._io is not None:
             self.outbox.on_overflow = overflowed
-            # Other protocols cannot express a gap, so it is only recorded.
+            # Third-party protocols cannot tell a client that frames were dropped, so the drop is only recorded.
             self.outbox.skip_frame = skip_frame if self._line is None else _record_only(skip_frame, self._line)
 
     def freshen(self) -> None:
@@ -251,7 +251,7 @@ class Peer(BufferedPeer):
         return reason.getErrorMessage(), reason.check(ConnectionDone) is not None
 
     def _overflow(self) -> None:
-        # The default until a session exists and installs its own handler.
+        # This handler is used until a session exists and installs its own.
         self.close(kinds.SLOW_CONSUMER)
 
 

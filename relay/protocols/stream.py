@@ -168,7 +168,7 @@ class StreamProtocol:
         return True
 
     def _receive_first(self, message: Message) -> None:
-        # The configured frame limit applies only from here. Before the hello, the protocol's smaller one does.
+        # Until the first message has arrived, frames have a smaller size limit. Switch to the configured limit.
         assert self.connection is not None
         self.dialect.frame_bytes_max = self.listener_context.limits.frame_bytes_max
         self.receive = self.connection.receive

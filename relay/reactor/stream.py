@@ -99,7 +99,7 @@ class Stream(CoalescedOutput):
         elif before.is_closing():
             self.uv.abort()
         if self.protocol is None:
-            self.uv.abort()  # refused, or lost already
+            self.uv.abort()  # the connection was rejected, or has already been lost
         else:
             self._ready()
 
@@ -180,7 +180,8 @@ class Stream(CoalescedOutput):
         turn = self.turn
         turn.reactor.closed(self)
         if self._reason is None or not self._reason.check(ConnectionAborted):
-            self._shutdown(socket.SHUT_RDWR)  # FIN now, and also when another process has a copy of the descriptor
+            # Send FIN now. Unlike close, shutdown does so even if another process has a copy of the descriptor.
+            self._shutdown(socket.SHUT_RDWR)
         self.uv.abort()
         self._held = None
         producer, self.producer = self.producer, None
@@ -213,7 +214,7 @@ class Stream(CoalescedOutput):
         if reason.check(ConnectionAborted):
             handle = borrowed(self.uv)
             if handle is not None:
-                with suppress(OSError):  # the peer was faster
+                with suppress(OSError):  # the peer has already closed the connection
                     handle.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_NONE)
         self.uv.abort()
 
@@ -330,7 +331,7 @@ class Stream(CoalescedOutput):
     def _shutdown(self, how: int) -> None:
         handle = borrowed(self.uv)
         if handle is not None:
-            # An error means that the peer was faster: the connection is gone, and uvloop reports that itself.
+            # An error means that the peer has already closed the connection, which uvloop reports itself.
             with suppress(OSError):
                 handle.shutdown(how)
 
@@ -461,9 +462,9 @@ class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
                 self._step_aside()
 
     def release(self) -> None:
-        """Make the stream uvloop's protocol again and deliver the buffered data.
+        """Reinstall the stream as uvloop's protocol, and deliver the buffered data.
 
-        Do nothing if reading is still paused.
+        Do nothing while reading is paused.
         """
         stream = self._stream
         if stream._held is not self or not stream.reading:

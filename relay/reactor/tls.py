@@ -38,7 +38,7 @@ def start_tls(stream: Stream, context_factory: ContextFactory, is_client: bool) 
     producer, streaming = stream.producer, stream.streamingProducer
     if producer is not None:
         stream.unregisterProducer()
-    no_factory = cast(Any, None)  # the protocol is there already, none will be built
+    no_factory = cast(Any, None)  # the protocol already exists
     factory = TLSMemoryBIOFactory(context_factory, is_client, no_factory, clock=IterationClock(stream.turn))
     tls = factory.protocol(factory, stream.protocol, False)
     beneath = TlsBypass(stream, type(stream))

@@ -1,7 +1,7 @@
 """UNIX stream transports, including file descriptor passing (``IUNIXTransport``).
 
-uvloop cannot send descriptors, and reads with ``read(2)``, which discards them. This module therefore sends descriptors
-directly on the socket, at a moment when uvloop has no buffered output.
+uvloop cannot send descriptors. It cannot receive them either, because it reads with ``read(2)``, which discards them.
+This module therefore sends descriptors directly on the socket, at a moment when uvloop has no buffered output.
 
 If the protocol provides ``IFileDescriptorReceiver``, each read is preceded by a call of ``recvmsg`` with MSG_PEEK.
 Linux returns duplicates of any pending descriptors, and ends the peek at the message that carries them. The read that

@@ -6,8 +6,8 @@ The result must never allow more than the original did. The generated listeners 
 operator may enable other protocols later, and relay's permissions apply to all protocols. A permission is therefore
 granted only if it is safe with every protocol.
 
-A setting that cannot be converted might restrict access. Unless it is listed in ``UNRELATED_TO_ACCESS``, the generated
-listeners deny all clients.
+A setting that cannot be converted might restrict access. If the file has such a setting, the generated listeners
+therefore deny all clients. The exceptions are the settings that match ``UNRELATED_TO_ACCESS``.
 """
 
 from __future__ import annotations

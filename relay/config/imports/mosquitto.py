@@ -50,7 +50,7 @@ _NO_RESTRICTION: Final = re.compile(
     r"(use_\w+_as_\w+|require_certificate) (false|0)|(retain_available|allow_zero_length_clientid) (true|1)"
     r"|max_qos 2|tls_version tlsv1(\.[12])?|max_connections (-1|0)|(max_packet_size|message_size_limit) 0"
 )
-"""Matches a directive and value that can be ignored, because relay is at least as strict without them."""
+"""Matches a directive whose value imposes no restriction that relay lacks, so that it can safely be ignored."""
 
 
 @attrs.frozen
@@ -215,7 +215,7 @@ class _Importer:
     def _report(self, left: _Directives) -> list[str]:
         """Report the unconverted directives in ``left``.
 
-        Directives that do not affect access are added to the notes. Return a message for each one that may restrict
+        Add a note for each directive that does not affect access. Return a message for each directive that may restrict
         access.
         """
         obstacles = []

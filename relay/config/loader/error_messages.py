@@ -189,7 +189,7 @@ def _around(tree: Any, path: Path) -> Any:
 
 
 def _invalid_key(values: dict[str, object], shape: inspect.Type | None) -> str:
-    """Return the key of the first entry in ``values`` whose value is not among those that ``shape`` allows."""
+    """Return the key of the first entry in ``values`` that has a value that ``shape`` does not allow."""
     literal = shapes.bare(shape) if shape is not None else None
     allowed = literal.values if isinstance(literal, inspect.LiteralType) else ()
     return next((key for key, value in values.items() if value not in allowed), "…")

@@ -89,7 +89,7 @@ def choices(shape: inspect.Type) -> list[inspect.Type]:
 
 
 def section(shape: inspect.Type) -> inspect.StructType | None:
-    """Return the struct type that ``shape`` is or, if it is a union, contains. Return None if there is none."""
+    """If ``shape`` is a struct type or a union that contains one, return that struct type. Otherwise return None."""
     return next((each for each in choices(shape) if isinstance(each, inspect.StructType)), None)
 
 

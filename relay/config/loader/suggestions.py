@@ -25,7 +25,10 @@ from relay.config.loader.schema import Path
 
 LINE_CHARACTERS_MAX: Final = 80
 SECTIONS_MAX: Final = 3
-"""The most sections to suggest for a misplaced setting. If more sections have a setting of that name, none is named."""
+"""The maximum number of sections to suggest for a misplaced setting.
+
+If more sections than this have a setting of that name, no section is suggested.
+"""
 TYPO_SIMILARITY_MIN: Final = 0.75
 """A name that is at least this similar to a setting of its section counts as a misspelling of that setting."""
 PORTS: Final = ("port", "listen", "bind", "http_port", "tcp_port")

@@ -201,7 +201,8 @@ class DataImport:
                 by_slot.setdefault(slot, []).append(((position, record), size))
 
         async def send(slot: SlotGroup) -> None:
-            # One at a time, because a group would skip a piece that a later one had overtaken.
+            # Send the pieces one at a time. If a later piece arrived first, the Raft group would skip the earlier one
+            # as already stored.
             for piece in cut(by_slot[slot], self._piece_bytes):
                 await self._send(slot, structs.replace(command, records=piece))
 
@@ -210,8 +211,7 @@ class DataImport:
         await gatherResults([Deferred.fromCoroutine(send(slot)) for slot in by_slot], consumeErrors=True)
 
     async def _send(self, slot: SlotGroup, command: ImportRecords) -> int:
-        """Commit a command in the Raft group ``slot``, and return the position of the last record that the group has.
-        """
+        """Commit a command in the Raft group ``slot``. Return the position of the group's last imported record."""
         entry = await self._retry(lambda: told(lambda done: slot.line.send(command, done)))
         return int(entry.result.position)
 

@@ -132,7 +132,9 @@ def _open_stores(directory: Path, locked: ExitStack) -> RaftStores:
 
 
 def _write_backup(directory: Path, stores: RaftStores, target: Path, progress: Progress) -> None:
-    """Copy the node's replicas, apply the rest of the Raft log to the copies, and write them to ``target`` as a backup.
+    """Write the node's data to ``target`` as a backup.
+
+    The replicas are first copied, and the rest of the Raft log is applied to the copies.
     """
     assert isinstance(stores.log, WriteAheadLog)
     machine = KeyValueMachine()
@@ -140,7 +142,7 @@ def _write_backup(directory: Path, stores: RaftStores, target: Path, progress: P
         machine.apply(entries)
     keys, scratch = key_records(machine.state), target.parent / "replicas"
     scratch.mkdir(mode=0o700)
-    # The log knows a group even if its replica was deleted for being damaged.
+    # A damaged replica may have been deleted, so also include the groups that appear only in the Raft log.
     numbers = {int(each.stem) for each in (directory / SLOTS_DIRECTORY).glob("*.db") if each.stem.isdigit()}
     numbers |= {number for number in stores.log.table.numbers() if GROUP < number < MARKER}
     with ExitStack() as opened:
@@ -163,7 +165,7 @@ def _updated_copy(source: Path, scratch: Path, stores: RaftStores, number: int) 
     for name in (f"{number}.db", f"{number}.db-wal"):
         if (source / name).exists():
             shutil.copyfile(source / name, scratch / name)
-    # With the clock at 0, nothing expires on the way.
+    # Keep the clock at 0, so that nothing expires while the log is replayed.
     replica = SqliteReplica(str(scratch / f"{number}.db"), Store(), lambda: 0)
     replica.open()
     try:

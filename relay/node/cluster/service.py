@@ -61,7 +61,7 @@ log = Logger(namespace="relay.parts")
 ENVELOPE_BYTES: Final = 1024
 """The maximum overhead of a command that carries one last value (retained message). Names have up to 255 bytes."""
 LEVEL_POLL_S: Final = 0.1
-"""The interval between checks of the feature level, which tells what all nodes of the cluster support.
+"""The interval between checks of the feature level, a version number that all of the cluster's nodes support.
 
 The interval is short because a new cluster starts at level 0, and cannot use newer features until the level has been
 raised.
@@ -251,7 +251,7 @@ class ClusterNodeService(NodeService):
         return cluster_seen(self._service, self._api, self.exchange, self._routes)
 
     def members(self) -> Iterable[int]:
-        """Return the numbers of the permanent nodes, which excludes non-voting members that joined on their own.
+        """Return the numbers of the permanent nodes. Non-voting members that joined on their own are not included.
 
         The numbers come from the Raft log, or from the configuration while the node is starting.
         """

@@ -27,7 +27,7 @@ def raise_fd_limit(connections_max: int) -> None:
 
 
 def at_most_half(wanted: int, setting: str) -> int:
-    """Return the number of descriptors ``wanted``, capped at half of the process's limit.
+    """Return ``wanted``, a number of file descriptors, capped at half of the process's limit.
 
     The other half is left for connections and stores. ``setting`` names the setting that ``wanted`` comes from.
     """

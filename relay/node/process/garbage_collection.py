@@ -16,10 +16,13 @@ if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
 
 GC_THRESHOLDS: Final = (5_000, 1, 2_000)
-"""The thresholds for the collector's three generations, in the format of ``gc.set_threshold``.
+"""The thresholds for the collector's three generations, as in ``gc.set_threshold``.
 
-The youngest generation is due for collection after the first number of new objects. The middle generation is due after
-the second number of young collections, and the oldest after the third number of middle collections.
+They are, in order:
+
+1. The number of new objects after which the young generation is collected.
+2. The number of young collections after which the middle generation is collected.
+3. The number of middle collections after which a full collection may run.
 """
 CHECK_S: Final = 0.1
 """The interval between checks of the number of young objects."""

@@ -59,7 +59,7 @@ class _Terse:
 
 
 def hand_over(config: Config, logfile: str, uid: int, gid: int | None) -> None:
-    """Give ``uid`` the log file and the files in the data directory that root owns. May raise ``ConfigError``."""
+    """Change the owner of the log file and the data files from root to ``uid``. May raise ``ConfigError``."""
     data = Path(config.data)
     log = config.log.file or logfile
     try:

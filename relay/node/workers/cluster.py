@@ -3,7 +3,7 @@
 - Worker 0 tells the other workers which nodes lead the Raft groups. The workers send their requests for queues and
   in-memory histories directly to those leaders.
 - Requests for durable histories go through worker 0. Worker 0 also sends the other workers every publication that is
-  stored in such a history, no matter by which node.
+  stored in such a history, whichever node stored it.
 - Workers send last values (retained messages) and changes to shared tables to worker 0, which writes them. Worker 0 in
   turn sends the other workers the changes that it reads from the Raft log.
 - A will is a message that is published when its client is lost. Each will is stored with an ID that identifies the

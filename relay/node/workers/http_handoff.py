@@ -1,6 +1,6 @@
 """Hands connections from secondary workers to worker 0.
 
-Worker 0 is the primary worker. It serves all HTTP connections other than WebSockets, so that pages, the API and metrics
+Worker 0 is the primary worker. It serves all plain HTTP connections, so that pages, the API and metrics
 give the same results on every connection. It also serves persistent MQTT sessions, including those over WebSocket.
 Those sessions are stored on disk, and must be found again when their clients reconnect.
 

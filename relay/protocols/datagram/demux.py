@@ -13,9 +13,8 @@ kcp     everything else, because encrypted KCP datagrams can start with any byte
 If the address has no KCP listener, a datagram that matches no row goes to ``quic`` or ``udp``, depending on its first
 byte. That transport can then notify a client whose connection no longer exists.
 
-Each transport has a port object with
-its own descriptor for the shared socket, so the ports can be closed independently. Any of the ports may read a batch of
-datagrams, which is then distributed among all the ports.
+Each transport has a port object with its own descriptor for the shared socket, so the ports can be closed
+independently. Any of the ports may read a batch of datagrams, which is then distributed among all the ports.
 """
 
 from __future__ import annotations

@@ -105,7 +105,7 @@ class AdmittedRoutes:
 
 
 def _is_admitted(context: ListenerContext, request: Request) -> bool:
-    """Return whether the client may connect, if its request came through a trusted proxy.
+    """Return whether the client behind a trusted proxy may connect. Return True if there is no such proxy.
 
     The proxy's own address was checked when it connected.
     """

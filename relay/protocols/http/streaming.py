@@ -1,7 +1,7 @@
 """Streaming HTTP responses that the core treats as client connections, each with a full session.
 
-The connection's input is the request and any follow-up requests. Its output is the response body. The same limits and
-monitoring therefore apply as for any other client, and operators see it in the list of sessions. The response has no
+The connection's input is the request and any follow-up requests. Its output is the response body. An HTTP client is
+therefore limited, monitored and shown to operators in the same way as any other client. The response has no
 Content-Length and ends when the connection closes, which also works with HTTP/1.0 clients and proxies.
 
 ``streaming_response`` starts a streaming response. ``long_poll`` buffers the output and returns it as an ordinary

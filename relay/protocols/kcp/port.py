@@ -139,7 +139,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
             transport.deliver()
         self._marked += touched
         if touched:
-            # Scheduled last, so that it runs after the outbox flushes that the deliveries above have scheduled.
+            # The deliveries above may have scheduled outbox flushes. Schedule this last, so that it sends their output.
             self._at_turn_end(self._flush)
 
     def _arrived(self, payload: bytes, place: Address, known: KcpTransport | None, now: int) -> KcpTransport | None:

@@ -210,9 +210,9 @@ class SmuxTransport:
             self._session.machine.finish(self._sid)
 
     def pause(self, yes: bool) -> None:
-        """Pause the stream's producer if ``yes`` is true, because the KCP session's buffer is full.
+        """Pause the stream's producer if ``yes`` is true, and otherwise resume it.
 
-        Otherwise resume it.
+        The session calls this when its send buffer fills up or drains.
         """
         self._pause("session", yes)
 

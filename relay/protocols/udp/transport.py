@@ -133,7 +133,8 @@ class UdpTransport(DatagramTransport):
     def deliver(self, content: bytes, now: float) -> None:
         """Pass the frames in ``content`` to the protocol. Raises ``RemoteProtocolError``."""
         if self.full:
-            # The frame will be retransmitted. Its acknowledgements cannot wait, or the client would seem dead.
+            # Ignore the frames, which the client will retransmit. The packet's acknowledgements must still be
+            # processed, or the client would appear to be dead.
             self.link.acknowledged(content, now)
             return
         for frame, reliable in self.link.receive(content, now):

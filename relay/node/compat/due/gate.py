@@ -3,10 +3,10 @@
     client frame ─▶ ``DueProtocol`` ─▶ core (rate limits, hooks, permissions) ─▶ ``DueGate.pull`` ─▶ due node
     node request ─▶ ``GateRequestHandler`` ─▶ sessions
 
-In due, each frame from a client has a route, which is a number that selects the node and handler for it. The gate
-registers each route of a due node as a local procedure, unless a handler already has that name. A node does not reply
-to a forwarded frame, but sends the client a separate message instead. A call therefore completes as soon as it has been
-forwarded.
+In due, each frame from a client has a route, which is a number that selects the node and handler that process the
+frame. The gate registers each route of a due node as a local procedure, unless a handler already has that name. A node
+does not reply to a forwarded frame, but sends the client a separate message instead. A call therefore completes as soon
+as it has been forwarded.
 
 The locator is a Redis database in which due records the nodes that each user is bound to.
 """
@@ -160,14 +160,15 @@ class DueGate:
             client.waiting.append((message, answer))
             return
         if uid_of(session.user) != client.uid:
-            self._follow(client)  # a handler has bound it
+            self._follow(client)  # a handler has bound the session to a user
         bound = None if self._locator is None else self._locator.nodes.get(client.uid, {})
         try:
             node = self._nodes.choose(number, client.uid, bound)
         except errors.NoProvider:
             if not (may_wait and self._locator is not None and self._nodes.routes[number].stateful):
                 raise
-            # A node's response to a login can overtake the locator's event for the binding that the login made.
+            # A login binds the user to a node, but the client's next frame can arrive before the locator's event for
+            # that binding. Ask the locator directly.
             client.waiting.append((message, answer))
             self._locator.refresh(client.uid).addCallback(lambda _: self._deliver_waiting(client))
             return

@@ -1,4 +1,4 @@
-"""The user locator of the "due" game server framework, which is a set of Redis keys and pub/sub channels.
+"""Accesses the user locator of the "due" game server framework, a set of Redis keys and pub/sub channels.
 
 The locator records which gate (gateway) and which nodes (back-end servers) each user is bound to. An alias names a
 group of interchangeable nodes, and a user is bound to at most one node for each alias.

@@ -45,7 +45,7 @@ def client_tls(options: MajulaTls, host: str) -> Any:
 class NullTransport:
     """A transport that discards everything written to it.
 
-    It lets the protocol adapter ``machine`` have a connection to the core without a socket. ``stream`` is the Twisted
+    It connects the protocol adapter ``machine`` to the core without using a socket. ``stream`` is the Twisted
     protocol of that connection.
     """
 

@@ -24,7 +24,7 @@ from relay.util.timer_wheel import TimerWheel
 log = Logger(namespace="relay.majula")
 
 ALL: Final = "0.0.0.0"
-"""The host that means all interfaces. Go uses it for an address that has no host."""
+"""The address of all interfaces. As in Go, it is used if a listen address has no host."""
 
 
 class OutboundStreams:

@@ -83,8 +83,8 @@ class ProxyRuntime:
 
     If an external proxy such as HAProxy or nginx is configured, this class also owns the driver that controls it.
 
-    With several workers, only the primary worker proxies requests. The other workers hand their connections to it. The
-    constructor may raise ``ConfigError``.
+    With several workers, only the primary worker proxies requests. The other workers hand their connections to that
+    worker. The constructor may raise ``ConfigError``.
     """
 
     def __init__(self, node: NodeServices, config: Config, folder: Path) -> None:
@@ -194,7 +194,7 @@ class ProxyRuntime:
             raise errors.ConfigError(str(error)) from None
 
     def _missing_links(self, table: Table) -> Iterator[str]:
-        """Yield an error for each pool that has a backend behind a Majula node, if Majula was not enabled at start-up.
+        """If Majula was not enabled at start-up, yield an error for each pool that has a backend behind a Majula node.
         """
         for index, pool in enumerate(table.pools):
             if not self._has_links and any(each.address.startswith(MAJULA_NODE) for each in pool.backends):
