@@ -33,7 +33,10 @@ from relay.wire.names import is_pattern
 
 TOLD_S: Final = 0.2
 FEATURE: Final = "nodes-by-redis"
-"""Feature name in the welcome frame: delivery to other nodes is at most once, and stops while Redis is down."""
+"""The feature name that is announced to clients in the handshake response (welcome).
+
+It tells them that messages reach other nodes at most once, and do not reach them at all while Redis is down.
+"""
 
 
 class RedisService(LeaderlessStatus, NodeService):
@@ -71,8 +74,8 @@ class RedisService(LeaderlessStatus, NodeService):
     def _link(self, node: NodeServices) -> RedisTransport:
         """Create the transport to the other nodes.
 
-        With a single Redis, the transport also receives every publication that is stored in a history. In a Redis
-        Cluster, those come directly from each shard.
+        With a single Redis server, the transport also receives every publication that is stored in a history. In a
+        Redis Cluster, the node receives those publications from each shard instead.
         """
         config, stores = self._config, self._stores
         client, history = stores.client, stores.history
@@ -121,14 +124,14 @@ class RedisService(LeaderlessStatus, NodeService):
         return connector
 
     def seen(self) -> ClusterShown:
-        """Describe the nodes that share the Redis for the admin API."""
+        """Return a description, for the admin API, of the nodes that share this Redis server."""
         if self._exchange is None or self._links is None:
             return ClusterShown(by="alone")
         own = NodeSeen(node=str(self._links.node), up=self._stores.client.up, here=True)
         return ClusterShown(by="redis", name=self._config.prefix, nodes=(own, *others(self._exchange)))
 
     def problems(self) -> Iterator[Problem]:
-        """Report a subscription that fails although Redis answers commands, for example because of its ACL."""
+        """Report a problem if Redis answers commands but the node cannot subscribe, for example because of an ACL."""
         if self._shards is not None and self._stores.client.up and (error := self._shards.error):
             yield Problem("redis", f"cannot receive publications from Redis: {error}; check the server and its ACL")
 
