@@ -93,8 +93,8 @@ class ListenersService(NodeService, MultiService):
         The sockets are closed after a short delay, so that ``/readyz`` and gRPC health checks can first report that the
         node is shutting down.
         """
-        told = any(not {"http", ADMIN, GRPC}.isdisjoint(each.protocols) for each in self._node.config.listeners)
-        wait_s = self._node.config.timing.unready_s if told else 0.0
+        has_probes = any(not {"http", ADMIN, GRPC}.isdisjoint(each.protocols) for each in self._node.config.listeners)
+        wait_s = self._node.config.timing.unready_s if has_probes else 0.0
         return deferLater(self._node.reactor, wait_s, self.stop_accepting)
 
     def stop_accepting(self) -> None:

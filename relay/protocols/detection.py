@@ -80,15 +80,15 @@ class ProtocolDetector(SetupProtocol):
         found = sniff.sniff(self.data, arrival.listener_context.sniffed(secure))
         if found is None:
             return
-        passage = arrival.listener_context.passage
-        if passage is not None:
-            wanted = passage.wants(found, self.data)
+        handoff = arrival.listener_context.passage
+        if handoff is not None:
+            wanted = handoff.wants(found, self.data)
             if wanted is None:
                 return
             if wanted:
                 data, self.data = self.data, b""
                 arrival.arrived()
-                pass_on(self.transport, passage.serve(arrival), data)
+                pass_on(self.transport, handoff.serve(arrival), data)
                 return
         data, self.data = self.data, b""
         if secure and not arrival.certificate and not arrival.channel:

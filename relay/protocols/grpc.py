@@ -184,10 +184,10 @@ def with_token(hello: Message, token: str) -> Message:
     If the message already has credentials or cannot be parsed, it is returned unchanged.
     """
     try:
-        said = msgspec.json.decode(hello.body or b"{}", type=dict[str, msgspec.Raw])
+        fields = msgspec.json.decode(hello.body or b"{}", type=dict[str, msgspec.Raw])
     except msgspec.DecodeError:
         return hello
-    if hello.codec not in (kinds.RAW, kinds.JSON) or not {"token", "password"}.isdisjoint(said):
+    if hello.codec not in (kinds.RAW, kinds.JSON) or not {"token", "password"}.isdisjoint(fields):
         return hello
-    said["token"] = msgspec.Raw(msgspec.json.encode(token))
-    return msgspec.structs.replace(hello, body=msgspec.json.encode(said), codec=kinds.JSON)
+    fields["token"] = msgspec.Raw(msgspec.json.encode(token))
+    return msgspec.structs.replace(hello, body=msgspec.json.encode(fields), codec=kinds.JSON)

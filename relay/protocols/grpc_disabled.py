@@ -62,9 +62,9 @@ class GrpcDisabledProtocol(SetupProtocol):
             self.drop()
 
     def _answer(self, stream: int) -> None:
-        said = {b"content-type": b"application/grpc", b"grpc-status": UNIMPLEMENTED}
-        said[b"grpc-message"] = why(self.arrival).encode()
-        head = STATUS_200 + b"".join(_literal(*each) for each in said.items())
+        fields = {b"content-type": b"application/grpc", b"grpc-status": UNIMPLEMENTED}
+        fields[b"grpc-message"] = why(self.arrival).encode()
+        head = STATUS_200 + b"".join(_literal(*each) for each in fields.items())
         self.transport.write(frame(HEADERS, ENDS, stream, head))
         self.drop()
 

@@ -185,10 +185,10 @@ class Peer(BufferedPeer):
         """
         if self._line is None:
             raise Unsupported(f"{self.dialect} has no challenges")
-        asked = self._line.ask(question)
+        response = self._line.ask(question)
         self.resume("auth")
         try:
-            return await asked
+            return await response
         finally:
             self.pause("auth")
 

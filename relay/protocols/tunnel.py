@@ -65,14 +65,14 @@ class MuxHandshake(SetupProtocol):
         if len(self.data) < HELLO.size:
             return
         _, ticket, received = HELLO.unpack_from(self.data)
-        carrier = self._find(ticket)
-        if carrier is None or len(self.data) > HELLO.size:
+        session = self._find(ticket)
+        if session is None or len(self.data) > HELLO.size:
             self.refuse(WELCOME.pack(False, 0))
             return
         self.arrival.arrived()
-        line = MuxProtocol(self.arrival, carrier)
+        line = MuxProtocol(self.arrival, session)
         pass_on(self.transport, line)
-        carrier.attach(line, received)
+        session.attach(line, received)
 
 
 @implementer(IPushProducer)
@@ -109,13 +109,13 @@ class MuxProtocol(protocol.Protocol):
             self._hand_on(b"".join(gathered))
 
     def _hand_on(self, data: bytes) -> None:
-        carrier = self._carrier
-        if carrier is not None:
+        session = self._carrier
+        if session is not None:
             try:
-                carrier.receive(data)
+                session.receive(data)
             except Exception:  # noqa: BLE001 - the session has lost its position in the stream
                 log.failure("unexpected error in a tunnel's connection")
-                carrier.close("internal error on the node")
+                session.close("internal error on the node")
 
     # --- IProtocol --------------------------------------------------------------------------------------------------
 
@@ -145,9 +145,9 @@ class MuxProtocol(protocol.Protocol):
         self._hand_on_gathered()
         self._arrival.arrived()
         self._arrival.listener_context.leave(self._arrival.host)
-        carrier, self._carrier = self._carrier, None
-        if carrier is not None:
-            carrier.cut()
+        session, self._carrier = self._carrier, None
+        if session is not None:
+            session.cut()
 
     # --- IPushProducer ----------------------------------------------------------------------------------------------
 

@@ -78,8 +78,8 @@ def read(path: str | None, environ: Mapping[str, str]) -> Config:
         raise ConfigError(explain(error, tree, source)) from None
     except RecursionError:
         raise ConfigError(f"{source(())}: nested too deeply") from None
-    for mistake in _unknown_protocols(config, source):
-        raise ConfigError(mistake)
+    for problem in _unknown_protocols(config, source):
+        raise ConfigError(problem)
     return with_fabrica_variables(config, environ)
 
 
@@ -94,8 +94,8 @@ def read_listener(name: str, settings: object, environ: Mapping[str, str], folde
         ConfigError: A protocol is unknown, or a path or secret cannot be resolved.
     """
     config = read_part(settings, "settings", "{address: tcp:9000, protocols: [relay]}", "listeners", name)
-    for mistake in _unknown_protocols(config, lambda path: "settings"):
-        raise ConfigError(mistake)
+    for problem in _unknown_protocols(config, lambda path: "settings"):
+        raise ConfigError(problem)
     return follow_secrets(located(config, environ, folder), environ).listeners[0]
 
 
@@ -199,9 +199,9 @@ def _whole(
         raise ConfigError(f"{copy}: expected settings, such as `limits: …`")
 
     def either(place: Path) -> str:
-        said = [each for each in (own, central) if _at(each, place) is not None]
-        said = said or [each for each in (own, central) if _at(each, place[:1]) is not None]
-        if not said or said[0] is own:
+        layers = [each for each in (own, central) if _at(each, place) is not None]
+        layers = layers or [each for each in (own, central) if _at(each, place[:1]) is not None]
+        if not layers or layers[0] is own:
             return source(place)
         return copy + ("" if (number := line(place)) is None else f":{number}")
 

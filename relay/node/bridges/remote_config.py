@@ -105,8 +105,8 @@ def fetch_at_start(section: Registry, data: str, apply: Callable[[], object]) ->
     Raises:
         ConfigError: If fetching fails and there is no local copy.
     """
-    for mistake in check_registry(Config(registry=section)):
-        raise ConfigError(mistake)
+    for problem in check_registry(Config(registry=section)):
+        raise ConfigError(problem)
     keys = WITH_KEYS[section.kind](section, RegistryServers(section.addresses, blocking(section)), None)
     remote_config, why = RemoteConfig(section, data, keys, apply), ""
     for _ in section.addresses:

@@ -246,33 +246,33 @@ def _signaling(listener: Listener, path: str) -> Iterator[str]:
 
 def _carried(listener: Listener, path: str) -> Iterator[str]:
     """Check that a datagram transport supports the listener's protocols and has the settings it needs."""
-    carrier = listener.transport
-    if carrier != "kcp" and listener.kcp is not None:
+    transport = listener.transport
+    if transport != "kcp" and listener.kcp is not None:
         yield f"{path}.kcp: has no effect without {path}.transport: kcp"
-    if carrier != "udp" and listener.udp != Udp():
+    if transport != "udp" and listener.udp != Udp():
         yield f"{path}.udp: has no effect without {path}.transport: udp"
-    if carrier != "quic" and listener.quic != Quic():
+    if transport != "quic" and listener.quic != Quic():
         yield f"{path}.quic: has no effect without {path}.transport: quic"
-    if carrier == "stream" or (carrier == "stun" and not listener.address.startswith("udp:")):
+    if transport == "stream" or (transport == "stun" and not listener.address.startswith("udp:")):
         return
-    if carrier == "kcp":
+    if transport == "kcp":
         yield from _kcp(listener, path)
-    carried = {row.protocol for row in on_streams(listener.protocols)} if carrier == "kcp" else {RELAY}
-    if carrier == "quic":
+    carried = {row.protocol for row in on_streams(listener.protocols)} if transport == "kcp" else {RELAY}
+    if transport == "quic":
         carried.add(MQTT)
-    if listener.protocols == (CABLE,) and carrier != "stun":
+    if listener.protocols == (CABLE,) and transport != "stun":
         carried.add(CABLE)
-    if listener.protocols == ("teleport",) and carrier == "quic":
+    if listener.protocols == ("teleport",) and transport == "quic":
         carried.add("teleport")
-    if carrier == "stun":
+    if transport == "stun":
         carried.add(SIGNALING)
     for name in listener.protocols:
         if name not in carried:
-            yield f"{path}.protocols: {carrier} does not carry {name}"
-    if carrier == "quic":
+            yield f"{path}.protocols: {transport} does not carry {name}"
+    if transport == "quic":
         yield from _quic(listener, path)
     elif listener.tls is not None:
-        yield f"{path}.tls: works for streams only; {carrier} has encryption of its own"
+        yield f"{path}.tls: works for streams only; {transport} has encryption of its own"
     if listener.proxy_protocol:
         yield f"{path}.proxy_protocol: works for streams only"
 

@@ -262,14 +262,14 @@ class SlotStores:
 
         ``own_keys`` is passed to ``DataImport.start``.
         """
-        kept = service.kept
-        assert isinstance(kept.stores.log, WriteAheadLog)
-        stored = [number for number in kept.stores.log.table.numbers() if GROUP < number < MARKER]
+        storage = service.kept
+        assert isinstance(storage.stores.log, WriteAheadLog)
+        stored = [number for number in storage.stores.log.table.numbers() if GROUP < number < MARKER]
 
         def importers(voters: Sequence[int]) -> list[int]:
             return import_plan.importers({**service.met, groups.node: service.features}, voters)
 
-        self.slots.start(groups, kept.stores, keys, lambda: log_bytes(kept), importers, stored)
+        self.slots.start(groups, storage.stores, keys, lambda: log_bytes(storage), importers, stored)
         self.imports.start(keys, service.level, own_keys)
 
     async def replica_paths(self, stale: bool) -> list[str]:

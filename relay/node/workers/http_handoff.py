@@ -110,14 +110,14 @@ class HttpHandoff:
             arrival.unix,
             arrival.channel, arrival.key,
         )  # fmt: skip
-        passage = ClientEnd(_encode(head), self._listener_context)
+        client = ClientEnd(_encode(head), self._listener_context)
         # Worker 0 counts it from now on.
         self._listener_context.leave(arrival.host)
-        factory = Factory.forProtocol(lambda: passage.far)
+        factory = Factory.forProtocol(lambda: client.far)
         factory.noisy = False
         connecting = clientFromString(self._reactor, ADDRESS.format(self._folder)).connect(factory)
-        connecting.addErrback(partial(self._not_taken, passage))
-        return passage
+        connecting.addErrback(partial(self._not_taken, client))
+        return client
 
     def _not_taken(self, passage: ClientEnd, failure: Failure) -> None:
         passage.end()
@@ -252,10 +252,10 @@ class HandoffReceiver(Protocol):
         arrival.local = head.local
         # As in the accepting worker, a trusted proxy's connection is not counted until it names the client.
         listener_context.arrive("" if listener_context.locality.trusts(head.host) else head.host)
-        greeting = ProtocolDetector(arrival)
-        pass_on(self.transport, greeting)
+        detector = ProtocolDetector(arrival)
+        pass_on(self.transport, detector)
         arrival.unix = head.unix  # it was True so that no TCP options were set on the handoff socket
-        greeting.dataReceived(self._data[end:])
+        detector.dataReceived(self._data[end:])
 
 
 @implementer(IProtocolFactory)

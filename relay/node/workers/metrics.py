@@ -53,8 +53,8 @@ class MetricsAggregator:
 
     async def all(self) -> Iterable[Metric]:
         """Return the combined metrics of all workers."""
-        asked = [self._ask(worker) for worker in range(1, self._count)]
-        found = [rows for _, rows in await DeferredList(asked) if rows is not None]
+        pending = [self._ask(worker) for worker in range(1, self._count)]
+        found = [rows for _, rows in await DeferredList(pending) if rows is not None]
         families = {each.name: each for each in self._families()}
         for name, text, kind, samples in (row for rows in found for row in rows):
             if name not in FIRST:
@@ -65,14 +65,14 @@ class MetricsAggregator:
         return [*families.values(), workers]
 
     def _ask(self, worker: int) -> Deferred[list[Row] | None]:
-        asked: Deferred[list[Row] | None] = Deferred()
+        pending: Deferred[list[Row] | None] = Deferred()
 
         def done(found: list[Row] | None, error: RelayError | None) -> None:
-            if not asked.called:
-                asked.callback(found)
+            if not pending.called:
+                pending.callback(found)
 
         self._links.work.request(worker, "metrics", None, list[Row], done)
-        return asked.addTimeout(WAIT_S, self._reactor).addErrback(_late)
+        return pending.addTimeout(WAIT_S, self._reactor).addErrback(_late)
 
     # Users and channels that exist in several workers are counted once.
 

@@ -132,10 +132,10 @@ class ProcedureServer:
 
     def _handle_call(self, worker: int, asked: ForwardedCall, answer: Answer) -> None:
         number, name, body, codec, realm, user, permit = asked
-        door = self._hub.guards[name.partition(".")[0]]
-        assert isinstance(door, SystemProcedureGuard)
-        if door.closed:
-            raise errors.Unavailable(door.closed)
+        guard = self._hub.guards[name.partition(".")[0]]
+        assert isinstance(guard, SystemProcedureGuard)
+        if guard.closed:
+            raise errors.Unavailable(guard.closed)
 
         def end(said: ReplyBody | None, error: errors.RelayError | None) -> None:
             del self._open[worker, number]

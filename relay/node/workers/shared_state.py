@@ -263,8 +263,8 @@ class SharedStateService(NodeService):
             """
             histories, hub = self._core.router.histories, self._core.hub
             for realm in list(hub.realms.values()):
-                kept = [each for each in realm.channels.values() if not each.pattern and histories.plan(each.name)]
-                for session in dict.fromkeys(session for each in kept for session in each.members):
+                channels = [each for each in realm.channels.values() if not each.pattern and histories.plan(each.name)]
+                for session in dict.fromkeys(session for each in channels for session in each.members):
                     session.close(kinds.UNAVAILABLE, "this worker was unresponsive and missed messages; reconnect")
 
         work.register("stored", list[Told], stored)

@@ -81,16 +81,16 @@ class DatagramDemuxRegistry:
         If ``given`` is a socket, the port uses it. Otherwise, if another transport already listens on ``address``, its
         socket is duplicated. Failing that, a new socket is bound. Binding may raise ``ConfigError`` or ``OSError``.
         """
-        door = self._doors.get(datagram_address(address))
-        if given is None and door is not None and transport not in door.members:
-            made = next(iter(door.members.values()))[1].dup()
+        demux = self._doors.get(datagram_address(address))
+        if given is None and demux is not None and transport not in demux.members:
+            made = next(iter(demux.members.values()))[1].dup()
         else:
-            made, door = given or bound_socket(address, reuse_port), DatagramDemux()
-            self._doors[datagram_address(address)[0], made.getsockname()[1]] = door
-        members = {**door.members, transport: (port, made)}
-        door.members.clear()
-        door.members.update({name: members[name] for name in ORDER if name in members})
-        return made, door
+            made, demux = given or bound_socket(address, reuse_port), DatagramDemux()
+            self._doors[datagram_address(address)[0], made.getsockname()[1]] = demux
+        members = {**demux.members, transport: (port, made)}
+        demux.members.clear()
+        demux.members.update({name: members[name] for name in ORDER if name in members})
+        return made, demux
 
     def leave(self, port: DemuxedPort, door: DatagramDemux) -> None:
         """Remove a port that is about to close its socket."""
@@ -100,7 +100,7 @@ class DatagramDemuxRegistry:
 
     def ports(self, transport: str) -> list[DemuxedPort]:
         """Return all ports of one transport."""
-        return [door.members[transport][0] for door in self._doors.values() if transport in door.members]
+        return [demux.members[transport][0] for demux in self._doors.values() if transport in demux.members]
 
     def numbers(self) -> set[int]:
         """Return the UDP port numbers in use."""

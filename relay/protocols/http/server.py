@@ -154,10 +154,10 @@ class HttpServer:
     def serve(self, arrival: PendingConnection) -> HttpConnection:
         """Create the protocol for a new connection."""
         listener_context = self._listener_context
-        visitor = ListenerHttpPeer(
+        client = ListenerHttpPeer(
             arrival.remote, arrival.host, arrival.secure, listener_context.name, arrival.certificate, arrival=arrival
         )
-        return self._factory.connection(visitor, lambda: listener_context.leave(arrival.host))
+        return self._factory.connection(client, lambda: listener_context.leave(arrival.host))
 
     def find(self, request: Request) -> Route:
         """Return the request's route.

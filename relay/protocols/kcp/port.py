@@ -105,11 +105,11 @@ class KcpPort(ConnectionPort[KcpTransport]):
         opened, sessions = self._cipher.open, self.sessions
         touched: dict[KcpTransport, None] = {}
         conv_of = segment.conv_of
-        strangers = 0
+        unmatched = 0
         for datagram, place in batch:
             payload = opened(datagram)
             if not payload:
-                strangers += 1
+                unmatched += 1
                 continue
             transport = sessions.get(place)
             # Fast path: the datagram belongs to this address's conversation. Parity packets do not name one.
@@ -120,7 +120,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
             ):
                 transport = self._arrived(payload, place, transport, now)
                 if transport is None:
-                    strangers += 1
+                    unmatched += 1
                     if self._cipher.authenticated:
                         self.ask_others(datagram, place)
                     continue
@@ -129,8 +129,8 @@ class KcpPort(ConnectionPort[KcpTransport]):
                 transport.budget += len(datagram) * AMPLIFICATION_MAX
             transport.session.input(payload, now)
             touched[transport] = None
-        self.undecided += strangers
-        self.factory.listener_context.unknown += strangers
+        self.undecided += unmatched
+        self.factory.listener_context.unknown += unmatched
         for transport in touched:
             transport.marked = True
         for transport in touched:
@@ -208,9 +208,9 @@ class KcpPort(ConnectionPort[KcpTransport]):
             listener_context.refused += 1
             return None
         listener_context.arrive(host)
-        carrier = SmuxSession(version, address, self.factory.buildProtocol)
-        carrier.over(lambda: listener_context.leave(host))
-        return carrier
+        session = SmuxSession(version, address, self.factory.buildProtocol)
+        session.over(lambda: listener_context.leave(host))
+        return session
 
     def _prove(self, transport: KcpTransport) -> None:
         transport.unproven = False

@@ -221,10 +221,10 @@ class SmuxTransport:
         protocol, self.protocol = self.protocol, None
         if protocol is None:
             return
-        carrier = self._session
-        carrier.streams.pop(self._sid, None)
+        session = self._session
+        session.streams.pop(self._sid, None)
         held, self._held = self._held, deque()
-        carrier.machine.consumed(self._sid, sum(map(len, held)))
+        session.machine.consumed(self._sid, sum(map(len, held)))
         producer, self._producer = self._producer, None
         try:
             if producer is not None:
@@ -232,7 +232,7 @@ class SmuxTransport:
             protocol.connectionLost(reason)
         except Exception:  # noqa: BLE001 - a bug in one stream must not affect the others
             log.failure("unexpected error while closing a smux stream")
-        carrier.held()  # this stream's buffer may have paused the session
+        session.held()  # this stream's buffer may have paused the session
 
     def _pause(self, why: str, yes: bool) -> None:
         before = bool(self._reasons)

@@ -88,11 +88,11 @@ class StunPort(DatagramPort):
             for each in self.factory.listener_context.demuxes.ports("stun")
             if isinstance(each, StunPort)
         }
-        told = answer_at(datagram, place[:2], _corners(self.place, ports) if len(ports) >= 4 else None)
-        if told is None:
+        reply = answer_at(datagram, place[:2], _corners(self.place, ports) if len(ports) >= 4 else None)
+        if reply is None:
             self.ignored += 1
         else:
-            (self if told.origin is None else ports[told.origin]).send([told.datagram], (*told.to, *place[2:]))
+            (self if reply.origin is None else ports[reply.origin]).send([reply.datagram], (*reply.to, *place[2:]))
 
     def _reflect(self, datagram: bytes, place: Address) -> None:
         """Answer an address query from a client of the Majula protocol.
@@ -102,11 +102,11 @@ class StunPort(DatagramPort):
         """
         host, port = plain(place)
         known = is_loopback(host) or self.factory.listener_context.addresses.of(host)
-        said = reflected(datagram, host, port, None if known else AMPLIFICATION_MAX * len(datagram))
-        if said is None or not self._admits(place):
+        reply = reflected(datagram, host, port, None if known else AMPLIFICATION_MAX * len(datagram))
+        if reply is None or not self._admits(place):
             self.ignored += 1
         else:
-            self.send([said], place)
+            self.send([reply], place)
 
     def _busy(self) -> bool:
         return bool(self.allocations)

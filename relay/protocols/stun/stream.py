@@ -64,8 +64,8 @@ class StunStream(SetupProtocol):
         elif not stun.is_stun(message):
             self.transport.unregisterProducer()
             self.drop()
-        elif (told := answer(message, self._client)) is not None:
-            self.send([told], self._client)
+        elif (reply := answer(message, self._client)) is not None:
+            self.send([reply], self._client)
         elif turn is not None:
             turn.receive(self, message, self._client)
             if self.allocations:

@@ -74,11 +74,11 @@ class UdpPort(ConnectionPort[UdpTransport]):
                     self.gone(datagram, place)
             elif is_stun(datagram):
                 # A STUN response starts like a hello, so STUN must be checked first.
-                told = answer(datagram, place[:2])
-                if told is None:
+                reply = answer(datagram, place[:2])
+                if reply is None:
                     self.ignored += 1
                 else:
-                    self.send([told], place)
+                    self.send([reply], place)
             elif not datagram or not self._openings.receive(datagram, place, now):
                 self.ignored += 1
 

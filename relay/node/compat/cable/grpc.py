@@ -36,13 +36,13 @@ async def answer(context: CableContext, request: Request, message: bytes) -> byt
 
 
 async def _answer(methods: CableApi, name: str, message: bytes) -> bytes:
-    said = FlatMessage(message)
+    decoded = FlatMessage(message)
     if name == "KickNode":
-        await methods.kick_node(said.number(1))
+        await methods.kick_node(decoded.number(1))
         return b""
     if name == "SendToAll":
         return flat(*enumerate(await methods.send_to_all(*_content(message, 1)), 1))
-    whom = said.data(1).decode()
+    whom = decoded.data(1).decode()
     match name:
         case "IsOnline":
             return flat((1, await methods.is_online(whom)))
@@ -75,5 +75,5 @@ def _content(message: bytes, first: int) -> tuple[int, bytes]:
     fields = dict(read_fields(message))
     if isinstance(fields.get(first + 1), int) or first + 2 in fields:
         first += 1
-    said = FlatMessage(message)
-    return said.number(first), said.data(first + 1)
+    decoded = FlatMessage(message)
+    return decoded.number(first), decoded.data(first + 1)

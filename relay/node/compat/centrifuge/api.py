@@ -164,17 +164,17 @@ class CentrifugoMethods:
         return {"num_clients": found.count, "num_users": len({each.user for each in found.members})}
 
     async def _members(self, wanted: ApiParams, caller: Caller) -> channels.MembersShown:
-        asked = channels.AskPresence(channel=_channel(wanted.channel))
-        return await self._dispatcher.execute(channels.PRESENCE, asked, caller)
+        request = channels.AskPresence(channel=_channel(wanted.channel))
+        return await self._dispatcher.execute(channels.PRESENCE, request, caller)
 
     async def _history(self, wanted: ApiParams, caller: Caller) -> Json:
         since = wanted.since or StreamPosition()
         limit = PAGE_MAX if wanted.limit < 0 else min(wanted.limit, PAGE_MAX)
-        asked = channels.AskHistory(
+        request = channels.AskHistory(
             channel=_channel(wanted.channel), limit=limit, backwards=wanted.reverse,
             after=0 if wanted.reverse else since.offset, before=since.offset if wanted.reverse else 0,
         )  # fmt: skip
-        found = await self._dispatcher.execute(channels.HISTORY, asked, caller)
+        found = await self._dispatcher.execute(channels.HISTORY, request, caller)
         if found.stale:
             raise errors.Unavailable(STALE)
         if since.epoch and since.epoch != found.epoch:
@@ -182,8 +182,8 @@ class CentrifugoMethods:
         return {"publications": list(map(_shown, found.messages)), "offset": found.last, "epoch": found.epoch}
 
     async def _history_remove(self, wanted: ApiParams, caller: Caller) -> Json:
-        asked = channels.PurgeHistory(channel=_channel(wanted.channel))
-        await self._dispatcher.execute(channels.PURGE, asked, caller)
+        request = channels.PurgeHistory(channel=_channel(wanted.channel))
+        await self._dispatcher.execute(channels.PURGE, request, caller)
         return {}
 
     async def _channels(self, wanted: ApiParams, caller: Caller) -> Json:
@@ -191,8 +191,8 @@ class CentrifugoMethods:
         found: dict[str, Json] = {}
         after = ""
         while True:
-            asked = channels.ListChannels(limit=PAGE_MAX, after=after)
-            page = await self._dispatcher.execute(channels.LIST_CHANNELS, asked, caller)
+            request = channels.ListChannels(limit=PAGE_MAX, after=after)
+            page = await self._dispatcher.execute(channels.LIST_CHANNELS, request, caller)
             for each in page.channels:
                 name = channel_of(each.channel)
                 if not wanted.pattern or fnmatchcase(name, wanted.pattern):
@@ -206,8 +206,8 @@ class CentrifugoMethods:
     # --- users ------------------------------------------------------------------------------------------------------
 
     async def _subscribe(self, wanted: ApiParams, caller: Caller) -> Json:
-        asked = channels.Subscribe(channel=_channel(wanted.channel), user=_user(wanted))
-        await self._dispatcher.execute(channels.SUBSCRIBE, asked, caller)
+        request = channels.Subscribe(channel=_channel(wanted.channel), user=_user(wanted))
+        await self._dispatcher.execute(channels.SUBSCRIBE, request, caller)
         return {}
 
     async def _unsubscribe(self, wanted: ApiParams, caller: Caller) -> Json:
@@ -215,8 +215,8 @@ class CentrifugoMethods:
         name, user = _channel(wanted.channel), _user(wanted)
         if not wanted.client:
             await self._dispatcher.execute(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
-        asked = channels.Remove(channel=name, user=user, session=wanted.client)
-        await self._dispatcher.execute(channels.REMOVE, asked, caller)
+        request = channels.Remove(channel=name, user=user, session=wanted.client)
+        await self._dispatcher.execute(channels.REMOVE, request, caller)
         return {}
 
     async def _disconnect(self, wanted: ApiParams, caller: Caller) -> Json:
@@ -226,8 +226,8 @@ class CentrifugoMethods:
             return {}
         after = ""
         while True:
-            asked = sessions.ListSessions(user=_user(wanted), session=wanted.client, limit=PAGE_MAX, after=after)
-            page = await self._dispatcher.execute(sessions.LIST_SESSIONS, asked, caller)
+            request = sessions.ListSessions(user=_user(wanted), session=wanted.client, limit=PAGE_MAX, after=after)
+            page = await self._dispatcher.execute(sessions.LIST_SESSIONS, request, caller)
             for each in page.sessions:
                 if each.session not in wanted.whitelist:
                     await self._end(wanted, each.session, caller)
@@ -245,8 +245,8 @@ class CentrifugoMethods:
         """Require the client to present a new token by ``expire_at``, or immediately if ``expired`` is set."""
         within_s = 0.0 if wanted.expired else max(0.0, wanted.expire_at - self._wall())
         if wanted.expired or wanted.expire_at:
-            asked = sessions.RefreshSessions(user=_user(wanted), session=wanted.client, within_s=within_s)
-            await self._dispatcher.execute(sessions.REFRESH_SESSIONS, asked, caller)
+            request = sessions.RefreshSessions(user=_user(wanted), session=wanted.client, within_s=within_s)
+            await self._dispatcher.execute(sessions.REFRESH_SESSIONS, request, caller)
         return {}
 
     # --- the node ---------------------------------------------------------------------------------------------------
@@ -270,8 +270,8 @@ class CentrifugoMethods:
             if method not in METHODS or method == "batch" or len(command) != 1:
                 replies.append({"error": codes.error(codes.BAD_REQUEST, f"{method!r} is not allowed in a batch")})
                 continue
-            said = await self.execute(method, bytes(data), caller)
-            replies.append(said if "error" in said else {method: said["result"]})
+            output = await self.execute(method, bytes(data), caller)
+            replies.append(output if "error" in output else {method: output["result"]})
         return {"replies": replies}
 
 
@@ -316,14 +316,14 @@ class CentrifugoApi:
             _fields(data or b"{}")
         except DECODE_ERRORS as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not a JSON object: {error}") from None
-        said = await self._methods.execute(method, data, caller)
-        fault = said.get("error")
+        output = await self._methods.execute(method, data, caller)
+        fault = output.get("error")
         status = 200
         if fault is not None and request.get(b"x-centrifugo-error-mode") == b"transport":
-            status, said = STATUSES.get(fault["code"], 400), fault
+            status, output = STATUSES.get(fault["code"], 400), fault
         elif fault is None and method == "batch":
-            said = said["result"]
-        return Response(msgspec.json.encode(said), status, [JSON, NO_STORE])
+            output = output["result"]
+        return Response(msgspec.json.encode(output), status, [JSON, NO_STORE])
 
     async def _old(self, request: Request) -> Response:
         """Handle the legacy format, in which commands and replies are written one per line or as a list."""
@@ -420,9 +420,9 @@ def _value(said: MessageShown | messages.Called) -> Any:
 
 
 def _shown(message: MessageShown) -> Json:
-    said: Json = {"data": _value(message), "offset": message.offset}
+    output: Json = {"data": _value(message), "offset": message.offset}
     if message.session:
-        said["info"] = shown(message.user, message.session)
+        output["info"] = shown(message.user, message.session)
     if message.tags:
-        said["tags"] = message.tags
-    return said
+        output["tags"] = message.tags
+    return output

@@ -123,23 +123,23 @@ class EmulationEndpoint:
         data = await request.read()
         try:
             wanted = _emulation(data) if data[:1] == b"{" else protobuf.emulation(data)
-            said = bytes(wanted.data)
+            commands = bytes(wanted.data)
             if data[:1] == b"{":
-                said = msgspec.json.decode(said or b'""', type=str).encode()
+                commands = msgspec.json.decode(commands or b'""', type=str).encode()
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, RemoteProtocolError) as error:
             sentence = f"expected session, node and data: {error}"
             raise HttpError(HTTPStatus.BAD_REQUEST, sentence, headers) from None
         realm, target = http_streaming.target_of(wanted.session)
-        if not (take_commands(self._hub, realm, target, said) or await self._remote_nodes(realm, target, said)):
+        if not (take_commands(self._hub, realm, target, commands) or await self._remote_nodes(realm, target, commands)):
             raise HttpError(HTTPStatus.NOT_FOUND, "there is no such session: connect again", headers)
         return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 
     async def _remote_nodes(self, realm: str, target: Target, data: bytes) -> bool:
         """Forward the commands to other nodes, and return whether one of them has the session."""
         remote_nodes = self._hub.remote_nodes
-        told: Deferred[DeliveryTally] = Deferred()
+        delivered: Deferred[DeliveryTally] = Deferred()
         if remote_nodes is None or not remote_nodes.tell(
-            realm, target, Message(kinds.PUSH, "", data), None, told.callback
+            realm, target, Message(kinds.PUSH, "", data), None, delivered.callback
         ):
             return False
-        return (await told).reached > 0
+        return (await delivered).reached > 0

@@ -185,5 +185,5 @@ class PortForwarder(protocol.ServerFactory):
 
     def _connect(self, end: StreamSocket) -> Stub:
         forward = self._forward
-        asked = (CONNECT, {"code": forward.code}) if forward.code else (CONNECT_TO, {"tcp_target": forward.address})
-        return self._network.streams.connect(forward.node, *asked, end)
+        call = (CONNECT, {"code": forward.code}) if forward.code else (CONNECT_TO, {"tcp_target": forward.address})
+        return self._network.streams.connect(forward.node, *call, end)

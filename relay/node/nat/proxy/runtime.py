@@ -104,8 +104,8 @@ class ProxyRuntime:
 
     def door(self, listener_context: ListenerContext, contexts: TlsContexts | None) -> ProxyListener:
         """Create and register the acceptor for a ``proxy`` listener."""
-        door = self._acceptors[listener_context.name] = ProxyListener(self.proxy, listener_context, contexts)
-        return door
+        acceptor = self._acceptors[listener_context.name] = ProxyListener(self.proxy, listener_context, contexts)
+        return acceptor
 
     def start(self) -> None:
         """Activate the newest routing table and start the driver. May raise ``ConfigError``."""
@@ -162,8 +162,8 @@ class ProxyRuntime:
 
     async def drain(self) -> None:
         """Wait up to ``drain_s`` for in-flight requests to finish."""
-        for door in self._acceptors.values():
-            door.stop()
+        for acceptor in self._acceptors.values():
+            acceptor.stop()
         reactor = self._node.reactor
         end = reactor.seconds() + self.proxy.options.drain_s
         while self.proxy.in_flight() and reactor.seconds() < end:
@@ -215,8 +215,8 @@ class ProxyRuntime:
         )
 
     async def _call(self, name: str, body: bytes) -> bytes:
-        asked = Message(kinds.PULL, name, body, kinds.JSON, 0, SEQ)
-        found = self._requester.ask(CALLER, self._core.router.procedures.pull, asked)
+        request = Message(kinds.PULL, name, body, kinds.JSON, 0, SEQ)
+        found = self._requester.ask(CALLER, self._core.router.procedures.pull, request)
         return self._core.hub.for_handler(found if isinstance(found, Message) else await found).body
 
     def _listeners(self) -> Iterator[Listener]:
@@ -242,9 +242,9 @@ class ProxyRuntime:
         return ""
 
     def _contexts(self) -> Iterator[TlsContexts]:
-        for name, door in self._acceptors.items():
-            if door.contexts is not None and self._core.listener_contexts.get(name) is door.listener_context:
-                yield door.contexts
+        for name, acceptor in self._acceptors.items():
+            if acceptor.contexts is not None and self._core.listener_contexts.get(name) is acceptor.listener_context:
+                yield acceptor.contexts
 
     def _covered(self, host: str) -> bool:
         return any(each.named.covers(host, time.time()) for each in self._contexts())

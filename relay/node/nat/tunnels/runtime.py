@@ -100,10 +100,10 @@ class TunnelRuntime:
         return self.registry.accounts.config
 
     def _open_ingress(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
-        door = self._http_ingress(name) if name.wanted.kind == "http" else self._port_ingress(name, ports)
+        ingress = self._http_ingress(name) if name.wanted.kind == "http" else self._port_ingress(name, ports)
         user = name.owner[1].partition("\0")[0] or "a client without a user"
-        log.info("{user} has the tunnel {name} at {url}", user=user, name=name.wanted.name, url=door.url)
-        return door
+        log.info("{user} has the tunnel {name} at {url}", user=user, name=name.wanted.name, url=ingress.url)
+        return ingress
 
     def _port_ingress(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
         kind, reactor, wheel = name.wanted.kind, self._node.reactor, self._core.hub.wheel

@@ -63,10 +63,10 @@ class RaftGroupApi:
     async def keys(self, action: str, caller: Caller, args: Args) -> Args:
         """Run the key action ``put``, ``delete`` or ``get``."""
         group, key = texts(args, "group", "key")
-        asked = {"key": f"majula/{quote(group, safe='')}/{key}"}
+        request = {"key": f"majula/{quote(group, safe='')}/{key}"}
         if action == "put":
-            asked["value"] = msgspec.json.encode(args.get("value")).decode()
-        message = Message(kinds.PULL, f"$raft.{action}", msgspec.json.encode(asked), kinds.JSON, 0, SEQ)
+            request["value"] = msgspec.json.encode(args.get("value")).decode()
+        message = Message(kinds.PULL, f"$raft.{action}", msgspec.json.encode(request), kinds.JSON, 0, SEQ)
         try:
             reply = await self._pull(attrs.evolve(caller, may=RAFT), message)
         except errors.NotFound:

@@ -164,13 +164,13 @@ class MajulaOperations:
         if part in ADMIN:
             service = self._linked(path)
             if part == "map":
-                said = service.make_maps().execute(action, args)
+                result = service.make_maps().execute(action, args)
                 shown = {key: args.get(key) for key in ("remote_node", "url")}
             else:
-                said = shown = await service.starts.execute(path, args)
+                result = shown = await service.starts.execute(path, args)
             if action != "list":
                 log.info("{who} from {host}: {path} {said}", who=caller.who, host=caller.address, path=path, said=shown)
-            return said
+            return result
         linked, group = self._service(), args.get("group")
         if part == "raft" and linked is not None and isinstance(group, str) and group in linked.learners.joined:
             (key,) = texts(args, "key")
@@ -191,8 +191,8 @@ class MajulaOperations:
             except errors.RelayError as error:
                 address, why = "", str(error)
             return {"success": not why, "target_node": node, "public_addr": address, "error_msg": why}
-        said = await self.execute(path, caller, _map_parameters(args) if path.startswith("map/") else args)
-        return said.get("result", said.get("stats")) if isinstance(said, dict) else None
+        result = await self.execute(path, caller, _map_parameters(args) if path.startswith("map/") else args)
+        return result.get("result", result.get("stats")) if isinstance(result, dict) else None
 
     async def _learner(self, path: str, args: Args) -> Args:
         learners, (group,) = self._linked(path).learners, texts(args, "group")
@@ -200,8 +200,8 @@ class MajulaOperations:
             await learners.leave(group)
             return {"status": "ok", "group": group}
         await learners.join(group, fast=path == JOIN_FAST)
-        said = {"status": "ok", "group": group, "dbpath": args.get("dbpath", "")}
-        return said | {"method": "fast_sync"} if path == JOIN_FAST else said
+        result = {"status": "ok", "group": group, "dbpath": args.get("dbpath", "")}
+        return result | {"method": "fast_sync"} if path == JOIN_FAST else result
 
     def _linked(self, path: str) -> MajulaService:
         service = self._service()

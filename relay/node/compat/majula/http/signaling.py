@@ -66,8 +66,8 @@ class SignalingApi:
             nodes = await self._nodes(Caller(who="the node", realm=listener.realm), listener.majula_signaling)
             self._counted = now, len(nodes), sum(each["status"] == "online" for each in nodes)
         _, total, online = self._counted
-        said = {"status": "healthy", "total_nodes": total, "online_nodes": online, "timestamp": int(now)}
-        return answer(said, headers=headers)
+        health = {"status": "healthy", "total_nodes": total, "online_nodes": online, "timestamp": int(now)}
+        return answer(health, headers=headers)
 
     async def _nodes(self, caller: Caller, options: MajulaSignaling) -> list[dict[str, object]]:
         online: dict[str, str] = {}
