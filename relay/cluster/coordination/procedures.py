@@ -221,6 +221,8 @@ class KeyValueProcedures:
         """
         if (key is None) == (prefix is None):
             raise errors.BadBody("give either key or prefix")
+        if prefix is not None and revision is not None:
+            raise errors.BadBody("revision applies to one key, not to a prefix; use txn for a conditional deletion")
         step: c.Step = c.Delete(key) if key is not None else c.DeletePrefix(prefix or "")
         compare = (c.Compare(key, "mod", "=", revision),) if key is not None and revision is not None else ()
         result = await self._write(c.Txn((step,), compare), client, seq, ack)

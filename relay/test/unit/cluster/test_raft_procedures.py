@@ -346,6 +346,7 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual([each.pair.key for each in events], ["relay.a"])
         self.assertEqual(self.call("delete", prefix="relay.shared.revoked.")["deleted"], 0)
         self.assertEqual(self.call("txn", then=[{"do": "delete_prefix", "key": "rel"}])["outputs"], [2])
+        self.assertEqual(self.call("delete", prefix="", revision=1), "bad_body")
         self.assertEqual(self.call("delete", prefix="")["deleted"], 1)
         self.assertEqual([each.key for each in self.cluster.keys[2].state.keys.pairs()], internal)
 
