@@ -226,6 +226,8 @@ class PatternTable(Generic[T]):
     value) pairs.
     """
 
+    __slots__ = ("_cache", "_cached_values", "_names_max", "_root", "_size")
+
     def __init__(self, names_max: int = CACHED_NAMES_MAX) -> None:
         self._names_max = names_max
         self._root: _Node[T] = _Node([], 0)

@@ -41,7 +41,7 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
     X(Metrics) X(Realm) X(Procedure) X(Registration) X(RoutedCall) X(BufferedPeer) X(Outbox) X(WriteThroughOutbox)     \
     X(Message) X(Sender) X(EmptyResumeBuffer) X(Hooks) X(RelayError)                                                   \
     X(PendingCall) X(OutboundRemoteCall) X(InboundRemoteCall) X(OutgoingCall) X(ReplyPath) X(NodeLink) X(LinkRoute)    \
-    X(CallRoute) X(RequestTable)
+    X(CallRoute) X(RequestTable) X(PatternTable) X(Channel)
 
 #define SLOTS(X)                                                                                                      \
     X(FastPath, hub) X(FastPath, config) X(FastPath, routes) X(FastPath, held) X(FastPath, storing)                    \
@@ -49,7 +49,8 @@ enum path { BY_FAST_PATH, FOR_HOOK, FOR_CLUSTER, FOR_RATE, FOR_OPTIONS, FOR_RULE
     X(FastPath, forwarded_bytes_max) X(FastPath, paths)                                                                \
     X(FastPath, inspectors) X(FastPath, replies_inspected) X(CachedRoute, inspected) X(Hub, observing)                 \
     X(Hub, sample_gap) X(Hooks, before_message) X(Hooks, before_publish) X(Hooks, after_message)                       \
-    X(CachedRoute, remembered)                                                                                         \
+    X(CachedRoute, remembered) X(Hub, grouped) X(Metrics, publications) X(Realm, selective) X(Realm, patterns)         \
+    X(Realm, channels) X(PatternTable, _size) X(Channel, members)                                                      \
     X(CachedRoute, name) X(CachedRoute, allowed) X(CachedRoute, plain) X(CachedRoute, echo) X(CachedRoute, local)      \
     X(CachedRoute, direct) X(CachedRoute, durable)                                                                     \
     X(Connection, heard) X(Connection, state) X(Connection, _pace) X(Connection, session) X(Connection, peer)          \

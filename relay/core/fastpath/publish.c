@@ -29,6 +29,21 @@ static enum outcome find_user(struct run *run, const struct frame *frame, PyObje
     return outcome;
 }
 
+/* Return the subscribers of the current route's channel (borrowed), if FastPath.members would only look them up.
+ * Otherwise return NULL, possibly with an exception set. */
+static PyObject *literal_members(const struct run *run)
+{
+    PyObject *realm = AT(run->session, Session, realm), *metrics = AT(run->hub, Hub, metrics);
+    if (!IS(realm, Realm) || !IS(metrics, Metrics) || AT(metrics, Metrics, publications) != Py_None ||
+        AT(run->hub, Hub, grouped) != Py_False || count_of(AT(realm, Realm, selective)))
+        return NULL;
+    PyObject *patterns = AT(realm, Realm, patterns), *channels = AT(realm, Realm, channels);
+    if (!IS_A(patterns, PatternTable) || count_of(AT(patterns, PatternTable, _size)) || !IS_DICT(channels))
+        return NULL;
+    PyObject *channel = PyDict_GetItemWithError(channels, AT(run->route, CachedRoute, name));
+    return IS(channel, Channel) ? AT(channel, Channel, members) : NULL;
+}
+
 /* Set `*to` to a new reference to the subscribers of the current route's channel. */
 static enum outcome find_members(struct run *run, PyObject **to)
 {
@@ -41,7 +56,8 @@ static enum outcome find_members(struct run *run, PyObject **to)
         if (done(verdict) < 0 || !possible)
             return PyErr_Occurred() ? FAILED : leave(run, FOR_RULE);
     }
-    *to = CALL(members, run->lane, run->session, run->route);
+    if ((*to = Py_XNewRef(literal_members(run))) == NULL && !PyErr_Occurred())
+        *to = CALL(members, run->lane, run->session, run->route);
     return *to == NULL ? FAILED : *to == Py_None ? leave(run, FOR_HOOK) : TAKEN;
 }
 

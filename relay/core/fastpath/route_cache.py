@@ -26,7 +26,7 @@ from relay.core.fastpath import extension, remote_routes
 from relay.core.hub import NAMES_KNOWN_MAX, Hub
 from relay.core.identity import Identity
 from relay.core.metrics import Metrics
-from relay.core.realm import Procedure, Realm, Registration
+from relay.core.realm import Channel, Procedure, Realm, Registration
 from relay.core.rpc.load_balancing import choose
 from relay.core.rpc.pending_calls import HandlerCall, PendingCall, RoutedCall
 from relay.core.rpc.remote_calls import CANCEL_S, InboundRemoteCall, OutboundRemoteCall
@@ -314,6 +314,6 @@ if extension.prepare is not None:
             Realm, Procedure, Registration, RoutedCall, BufferedPeer, Outbox, WriteThroughOutbox, Message, Sender,
             EmptyResumeBuffer, Hooks, errors.RelayError,
             PendingCall, OutboundRemoteCall, InboundRemoteCall, OutgoingCall, ReplyPath, NodeLink, LinkRoute, CallRoute,
-            RequestTable,
+            RequestTable, names.PatternTable, Channel,
         )
     })  # fmt: skip
