@@ -24,15 +24,15 @@ class AnonymousAuthenticator:
 
     A client whose credentials could not be verified is never downgraded to anonymous, because it expects to be logged
     in. The exception is a protocol whose devices send a factory-default password (``password_optional``), on a node
-    that has no credentials at all.
+    where no credentials are configured.
 
     Args:
         config: The node's settings. ``enabled`` applies only to listeners without an ``anonymous`` section.
-        public: Whether those listeners accept remote clients as well as local ones.
+        public: Whether listeners without an ``anonymous`` section accept remote clients as well as local ones.
         reserved: User names that have credentials and so cannot be claimed anonymously.
         listeners: The node's listeners.
-        has_credentials: Whether the node authenticates users. If so, clients may choose a name only where ``names`` is
-            set, because the name might be a real user's.
+        has_credentials: Whether the node authenticates users. If so, an anonymous client may choose a user name only if
+            the ``names`` setting allows it, because the name might belong to a real user.
     """
 
     name = NAME

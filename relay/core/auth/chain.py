@@ -7,10 +7,10 @@
 
 If no authenticator has to wait (an anonymous client, or a token with a cached key), the ``Identity`` is returned
 synchronously, without a Deferred or coroutine. If none accepts the client, the chain raises ``Unauthenticated`` with
-the first reason given.
+the message of the first ``Declined`` error.
 
 A session's realm comes from its credentials, or else from the listener. The hello may also name a realm, but only
-anonymous clients can choose a different one that way.
+anonymous clients can use this to choose a different realm.
 """
 
 from __future__ import annotations
@@ -118,7 +118,8 @@ class AuthenticatorChain:
         alone: False if authentication is also configured outside ``config``.
         caller: Calls dynamic authenticator procedures.
         listeners: The node's listeners, which may have their own settings for anonymous clients.
-        passwords: A pool that outlives this chain, so that a reload does not forget the verified passwords.
+        passwords: The pool that checks passwords. Pass the previous chain's pool when the configuration is reloaded, so
+            that verified passwords do not have to be hashed again.
 
     Raises:
         ConfigError: If the configuration is invalid.
@@ -182,7 +183,7 @@ class AuthenticatorChain:
         return tuple(each.name for each in self._chain)
 
     def identify(self, hello: Hello, peer: IPeer, realm: str = "default") -> Identity | Awaitable[Identity]:
-        """Authenticate ``hello``, using ``realm`` (the listener's) if the credentials name none.
+        """Authenticate ``hello``. ``realm`` is the listener's realm, which applies if the credentials have no realm.
 
         Returns:
             The identity, or an awaitable for it. Cancelling the wait cancels any request in flight.
@@ -226,7 +227,7 @@ class AuthenticatorChain:
         return self._sources.review(identity)
 
     def stop(self) -> None:
-        """Cancel key set requests that are in flight."""
+        """Cancel any downloads of JSON Web Key Sets that are in progress."""
         for each in self._chain:
             if isinstance(each, JwtAuthenticator):
                 each.stop()

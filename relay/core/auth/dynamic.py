@@ -116,7 +116,10 @@ class ProcedureAuthenticator:
         self._signatures = WampAuthenticator((), unix_time)
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity] | None:
-        """Authenticate ``hello``, or return None if it has neither a challenge method nor a user and ticket."""
+        """Authenticate ``hello`` by calling the procedure.
+
+        Return None unless the hello requests a challenge-response method, or contains a user name and a ticket.
+        """
         signed = signing(hello)
         if signed is not None:
             return self._signed(hello, peer, *signed)
@@ -283,7 +286,10 @@ def _check_result(result: AuthorizerResult, query: AuthorizerQuery) -> None:
 
 
 def _apply_result(result: AuthorizerResult, query: AuthorizerQuery, session: Session, message: Message) -> None:
-    """Raise ``Denied`` if the authorizer refused. Otherwise, disclose the sender if the authorizer asked to."""
+    """Raise ``Denied`` if the authorizer refused.
+
+    If the authorizer's result has ``disclose`` set, mark the message so that its receivers learn who sent it.
+    """
     _check_result(result, query)
     if result.disclose and message.kind in (kinds.PUBLISH, kinds.PULL):
         fields = message.fields or {}

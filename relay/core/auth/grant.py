@@ -1,7 +1,7 @@
 """Validates a token's claims or an auth webhook's response, and builds an ``Identity`` from them.
 
-The issuer is trusted to make the decision, but its output is still checked. Malformed names, or too many of them,
-reject the session so that they never reach the core's tables.
+The issuer is trusted to make the decision, but its output is still checked. The client is rejected if the output
+contains a malformed name or too many names. This keeps such names out of the core's tables.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
 
 
 class Declined(Unauthenticated):
-    """Raised by an authenticator to let the next one try.
+    """Raised by an authenticator to pass the client on to the next authenticator.
 
-    The client sees the error message only if no authenticator accepts it.
+    The client sees the error message only if all the other authenticators decline too.
     """
 
 

@@ -1,7 +1,8 @@
 """Fast verification of HS256 tokens (RFC 7515, RFC 7518 section 3.2) in canonical, unpadded base64.
 
-PyJWT scans each part twice, character by character, and rechecks the key every time. It takes 35 us, where this module
-takes 4. Tokens in any other form, or with a wrong signature, fall back to PyJWT. A property test compares the two.
+PyJWT scans each part twice, character by character, and rechecks the key every time. It takes 35 microseconds per
+token, whereas this module takes 4. Tokens in any other form, or with a wrong signature, fall back to PyJWT. A property
+test compares the two implementations.
 """
 
 from __future__ import annotations

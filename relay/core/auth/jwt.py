@@ -55,7 +55,8 @@ HEADER_LETTERS_MAX: Final = 512
 SECONDS_LATEST: Final = 253_402_300_799
 """The end of the year 9999 in Unix seconds.
 
-A larger timestamp is taken to be in milliseconds. This works for all dates after 1978.
+A larger timestamp is assumed to be in milliseconds. Every date after 1978 exceeds this value when it is written in
+milliseconds.
 """
 
 EXPIRE_AT: Final = "expire_at"
@@ -189,7 +190,10 @@ class JwtAuthenticator:
         raise Declined("the token's signature is wrong" if keys else "the token was signed with an unknown key")
 
     def _check_times(self, claims: Claims, apart: bool) -> tuple[float | None, float]:
-        """Validate the time claims. Return the expiry and the issue time (0 if absent), both with leeway added."""
+        """Validate the time claims, and return the expiry time and the issue time.
+
+        ``leeway_s`` is added to both. The issue time is 0 if the token has none.
+        """
         now, leeway_s, age_s_max = self._unix_time(), self.config.leeway_s, self.config.age_s_max
         not_before, expires, issued = (_time(claims, name) for name in ("nbf", "exp", "iat"))
         if not_before is not None and now < not_before - leeway_s:

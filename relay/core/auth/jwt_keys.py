@@ -199,7 +199,7 @@ class RemoteKeys:
         return self._fetch_and_find(kid, algorithm)
 
     def stop(self) -> None:
-        """Cancel the request in flight. Its waiters are treated as if it had failed."""
+        """Cancel the request in flight. For the logins that are waiting for it, this counts as a failure."""
         if self._request is not None:
             self._request.cancel()
 

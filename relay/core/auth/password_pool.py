@@ -1,11 +1,12 @@
-"""Schedules slow password checks, and remembers their results so that a reconnecting fleet is admitted at once.
+"""Schedules slow password checks, and remembers their results so that clients can reconnect without delay.
 
 After a cold start, more clients may be waiting than can be checked within the handshake timeout. They time out and
 retry, and three rules ensure that each distinct password is still hashed only once:
 
 - Identical checks are merged.
-- A check that has started runs to its end even if its client has left, and the retry finds the result.
-- A check that was abandoned in the queue does not run, but the retry gets its old position back.
+- A check that has started runs to completion even if its client has disconnected. The retry then uses the result.
+- If a client disconnects while its check is still queued, the check does not run. When the client retries, the new
+  check takes the old check's position in the queue.
 
 Passwords are remembered only in memory, as HMACs under a random key.
 """
@@ -29,11 +30,11 @@ from twisted.python.threadpool import ThreadPool
 from relay.core.auth.passwords import StoredHash
 
 VERIFIED_MAX: Final = 250_000
-"""The number of correct passwords to remember. Wrong ones are counted separately, so they cannot evict these."""
+"""The number of correct passwords to remember. Wrong passwords have their own table, so they never evict these."""
 ATTEMPTS_MAX: Final = 50_000
-"""The size of each table that a client without a valid password can add to."""
+"""The size limit of the tables of wrong passwords and abandoned checks, which any client can fill."""
 GUESSERS_MAX: Final = 8
-"""The number of networks that may miss a remembered password before it is forgotten and has to be hashed again."""
+"""A remembered password is forgotten once this many networks have tried a wrong password for the same user."""
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -41,7 +42,7 @@ V = TypeVar("V")
 
 @attrs.define(eq=False)
 class _Check:
-    """A queued or running check. Within a network, the lowest ``position`` runs first."""
+    """A queued or running check. Among the checks from one network, the lowest ``position`` runs first."""
 
     stored: StoredHash
     password: str = attrs.field(repr=False)
@@ -81,9 +82,10 @@ class PasswordCheckPool:
     def is_verified(self, stored: StoredHash, password: str, address: str) -> bool:
         """Return True if ``password`` is known to be correct. False means that it has to be checked.
 
-        A client could test guesses at no cost by watching for an immediate reply. After one miss, an address therefore
-        has to pass a full check for that user before it is answered from memory again. A client with many addresses
-        gets ``GUESSERS_MAX`` such guesses for each full check of the correct password.
+        A remembered password gets an immediate reply, so an attacker could test guesses without waiting for any hash.
+        To prevent this, an address that tries a wrong password for a user gets no more immediate replies for that user
+        until it has passed a full check. An attacker with many addresses gets ``GUESSERS_MAX`` guesses in this way. The
+        password is then forgotten until it has been verified by a full check again.
         """
         known, network = self._verified.get(stored), _network_of(address)
         if known is None or network in known.guessers:

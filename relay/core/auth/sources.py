@@ -1,8 +1,9 @@
 """Links each identity to the configuration entry that authenticated it, so that it can be checked again later.
 
-When an authenticator accepts a client, the chain records the entry in ``Identity.source``. This source name depends on
-the entry's secret, and not on its position or permissions. It is therefore the same on every node and after a restart.
-It becomes invalid only when the entry is removed or its secret is replaced.
+When an authenticator accepts a client, the chain records the entry in ``Identity.source``. This string is called the
+identity's *source*. It depends on the entry's secret, but not on the entry's permissions or its position in the
+configuration. It is therefore the same on every node and after a restart. It becomes invalid only when the entry is
+removed or its secret is replaced.
 
 The credential itself is never kept. Identities from plugins have no source, so they become invalid only by expiring or
 being revoked.
@@ -39,7 +40,8 @@ ANY_ROLE: Final = "procedure"
 DIGEST_CHARACTERS: Final = 12
 """The length of the digest in a source name.
 
-The digest only has to reveal that a secret has changed. It authenticates nobody, so it need not resist collisions.
+The digest only has to reveal that a secret has changed. It is never used for authentication, so it need not resist
+collisions.
 """
 
 
@@ -68,7 +70,7 @@ class _AnonymousOrigin:
 
 
 class CredentialSources:
-    """The sources of one configuration. ``chain`` holds the authenticators that are in use."""
+    """Maps sources to the entries of one configuration. ``chain`` lists the authenticators that are in use."""
 
     def __init__(self, config: Auth, chain: list[IAuthenticator]) -> None:
         self._entries: dict[str, Entry] = {}
@@ -175,10 +177,10 @@ class CredentialSources:
 
 
 def _may_bind(permit: Permit, identity: Identity) -> bool:
-    """Return whether ``permit`` allows the session's change of user.
+    """Return whether the session has switched to another user, and ``permit`` allows that switch.
 
-    The result is False if the session is unbound or still has the user that it logged in as. It is also False if a
-    plugin bound the session to a user that ``permit`` does not allow.
+    A session switches users with ``bind``. The result is False if the session has no user, or still has the user that
+    it logged in as. It is also False if a plugin bound the session to a user that ``permit`` does not allow.
     """
     rebound = identity.user not in ("", identity.owner)
     return rebound and is_allowed(permissions_for(permit, identity.owner), "bind", "user", identity.user)

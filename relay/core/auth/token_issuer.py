@@ -1,6 +1,6 @@
 """Creates JSON Web Tokens from a configured secret, for testing and for operators.
 
-This works only for issuers with a shared secret (HS256). For the others, relay has only the public key.
+This works only for issuers with a shared secret (HS256). For other issuers, relay has only the public key.
 """
 
 from __future__ import annotations

@@ -55,7 +55,8 @@ class WampAuthenticator:
     """Authenticates users with WAMP-CRA, cryptosign or SCRAM.
 
     Args:
-        alone: Whether this is the only challenge-response authenticator. If not, unknown users go to the next one.
+        alone: Whether this is the only challenge-response authenticator. If not, unknown users are left to the next
+            authenticator.
     """
 
     name = NAME
