@@ -33,13 +33,19 @@ if TYPE_CHECKING:
 ALONE: Final = frozenset(
     (internode.GROUP, internode.PROCEDURE, internode.OPERATE, internode.COMMANDS, internode.DEVICE, internode.OLDER)
 )
-"""Kinds of target that only this node handles. Any messages that they cause count as originating here."""
+"""The kinds of target for which the receiving node is solely responsible.
+
+If handling such a target causes further messages, they are treated as coming from this node.
+"""
 CLAIM_MARGIN_S: Final = 0.05
-"""A connection that opened this soon after another node's last frame is not considered newer than that node's claim."""
+"""The tolerance for deciding whether a device connected to this node after it connected to another node.
+
+The local connection counts as newer only if it opened more than this many seconds after the other node's last frame.
+"""
 PUSHES: Final = frozenset((internode.USER, internode.SESSION, internode.ALL))
 """Kinds of target that address sessions directly."""
 PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
-"""Maps a target's ``text`` to the ``text`` for the next hop. This counts how often a message has been forwarded.
+"""The hop counter of a forwarded message. It maps the current value of ``Target.text`` to the next value.
 
 A message is forwarded when its receiver has just migrated. The limit of three hops prevents nodes with stale
 directories from forwarding it forever.
@@ -48,13 +54,13 @@ directories from forwarding it forever.
 Outcome = tuple[int, int] | Deferred[int]
 """The result of a delivery: the number of sessions addressed and the number reached.
 
-It may instead be a Deferred that fires with the number reached.
+The result may instead be a Deferred that fires with the number of sessions reached.
 """
 
 
 @implementer(ILocalNode)
 class LocalNode:
-    """Executes requests from other nodes on this node's sessions. ``prefix`` is the prefix of its session IDs."""
+    """Executes requests from other nodes on this node's sessions. This node's session IDs start with ``prefix``."""
 
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager, prefix: str) -> None:
         self.source = MessageOrigin()
@@ -80,15 +86,18 @@ class LocalNode:
         return self._hub.deliver(event, fences.allowed(wanted) if fences.receivers else wanted, None, slow)
 
     def linked(self, node: int) -> None:
-        """Send the fence announcements and requests that ``node`` has missed."""
+        """Handle a new link to ``node`` by sending it the migration fence messages that it has missed.
+
+        See ``relay.core.sessions.migration.fences``.
+        """
         self._fences.linked(node)
 
     def reconcile(self) -> None:
-        """Remove the ``single`` providers that lose against one on another node."""
+        """Resolve conflicts in which two nodes have a provider for a procedure with the ``single`` policy."""
         self._rivals.resolve()
 
     def fenced(self) -> bool:
-        """Return whether any fence is active."""
+        """Return whether late messages to or from any migrated session are currently being dropped."""
         return bool(self._fences.owners or self._fences.receivers)
 
     def tell(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -181,7 +190,8 @@ class LocalNode:
         elif target.check_only:
             return (1, 1) if session.peer is not None else (0, 0)
         else:
-            # The claim may predate the connection. If it is still open, the other node repeats it.
+            # The other node may have claimed the device before the local connection was opened. The local session then
+            # stays. If the other node's connection is still open, that node repeats its claim.
             connection = self._sessions.connections.get(session)
             stays = connection is not None and connection.opened_s > self.source.sent_after + CLAIM_MARGIN_S
         if stays:
@@ -233,7 +243,10 @@ class LocalNode:
         return session is not None and message.name in session.subscriptions
 
     def devices(self) -> Iterator[tuple[str, str, str, str, bool]]:
-        """Yield the realm, user, device, ``age_of`` of each session with a device, and whether it is in use."""
+        """Yield ``(realm, user, device, age, in_use)`` for each session that has a device name.
+
+        ``age`` is the result of ``age_of``, and ``in_use`` is the result of ``_in_use``.
+        """
         for realm in list(self._hub.realms.values()):
             for (user, device), session in list(realm.devices.items()):
                 yield realm.name, user, device, age_of(session), _in_use(session)
@@ -291,10 +304,10 @@ class LocalNode:
 
 
 def _in_use(session: Session) -> bool:
-    """Return whether a session's client is connected, or is resuming it on another node.
+    """Return whether a session's client is connected, or is resuming the session on another node.
 
-    An adopted session counts too. Its client may still be connected to the outdated copy on an isolated node, and that
-    copy must not replace it.
+    A session that this node has adopted from an unreachable node also counts as in use. Its client may still be
+    connected to the outdated copy of the session on that node, and the outdated copy must not replace the adopted one.
     """
     if session.stored is not None and session.stored.adopted:
         return True
@@ -321,4 +334,4 @@ _HANDLERS: Final[dict[int, Callable[[LocalNode, str, Target, Message], Outcome]]
     internode.BEHIND: LocalNode._await_departures,
     internode.ARRIVED: LocalNode._await_arrivals,
 }
-"""The method for each kind of ``Target``. The remaining kinds address the sessions of a user, or one session."""
+"""The method for each kind of ``Target``. Kinds that are not listed address the sessions of a user, or one session."""

@@ -3,7 +3,8 @@
     router, channels, presence ── ``Hub.remote_nodes`` (``IRemoteNodes``) ──▶ other nodes
     other nodes ── ``relay.core.internode.inbound`` (``ILocalNode``) ──▶ this node's sessions, channels and users
 
-A message from another node is forwarded again only if its single receiver has just migrated.
+A message from another node is forwarded again only if it has a single receiver, and that receiver has just migrated to
+a different node.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ STORED_FLAGS: Final = FORWARDED_FLAGS | kinds.NO_ECHO | kinds.RETAINED
 """The fields and flags of a publication that affect how a history stores it."""
 TO_HISTORIES: Final = Target(internode.KEPT)
 NOBODY: Final = DeliveryTally()
-"""The empty tally, used when no other node was involved."""
+"""Delivery counts of zero, used when no other node was involved."""
 NOBODY_THERE: Final = "the target user or session is not connected"
 
 
@@ -40,7 +41,8 @@ def answer_with(
     """Return a callback that adds the other nodes' counts to the local ones and replies to ``message``.
 
     Args:
-        addressed: The number of local sessions addressed, or None for a publication, which may have no receivers.
+        addressed: The number of local sessions addressed, or None for a publication. Unlike a push, a publication does
+            not fail if it has no receivers.
         fields: Additional fields for the reply.
     """
 
@@ -74,10 +76,12 @@ def target_of(session: Session, message: Message, action: Action) -> Target:
 
 
 def targets(session: Session, fields: Fields, action: Action, name: str) -> list[Session]:
-    """Return the local sessions that ``fields`` addresses by session ID or by user and device, newest first.
+    """Return the local sessions that the message ``fields`` address, newest first.
+
+    The fields contain either a session ID, or a user and optionally a device.
 
     Raises:
-        Denied: If the sender may not send them a message called ``name``.
+        Denied: If the sender may not send those sessions a message called ``name``.
     """
     realm = session.realm
     wanted = fields.get(kinds.SESSION)
