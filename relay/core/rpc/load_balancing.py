@@ -44,10 +44,13 @@ def plain_key(key: str) -> str:
 def choose(
     procedure: Procedure, message: Message, random: Callable[[], float], passed: Sequence[Session] = ()
 ) -> Registration | None:
-    """Choose a provider that is available and not in ``passed``, or return None if there is none.
+    """Choose an available provider for a call, or return None if there is none.
+
+    Args:
+        passed: The providers that have already declined the call. They are not chosen again.
 
     Raises:
-        Unavailable: If the call's key is bound to a provider that is disconnected or busy.
+        Unavailable: If the call's ordering key is bound to a provider that is disconnected or busy.
     """
     # Fast path: one provider, and the caller does not name it.
     if len(procedure.providers) == 1 and (message.fields is None or CHOOSING.isdisjoint(message.fields)):
@@ -119,7 +122,7 @@ def _smooth(here: Sequence[Registration]) -> Registration:
 
 
 def _sticky(here: Sequence[Registration], key: str) -> Registration:
-    """Choose by rendezvous hashing, so that adding or removing a provider moves only its own keys."""
+    """Choose by rendezvous hashing, so that adding or removing a provider reassigns only that provider's keys."""
 
     def score(each: Registration) -> bytes:
         return hashlib.blake2b(f"{each.session.id}\0{key}".encode(), digest_size=8).digest()
@@ -128,10 +131,10 @@ def _sticky(here: Sequence[Registration], key: str) -> Registration:
 
 
 def share(policy: str, providers: Sequence[Registration]) -> int:
-    """Return the number that represents these providers when a call is balanced across nodes.
+    """Return the number that other nodes use to compare these providers with their own when they route a call.
 
-    This is their total weight for the ``weighted`` policy, the registration time of the first or last provider for
-    ``first`` or ``last``, and the number of providers for any other policy.
+    Its meaning depends on the policy. For ``weighted``, it is the providers' total weight. For ``first`` and ``last``,
+    it is the registration time of the first or last provider. For any other policy, it is the number of providers.
     """
     if policy in ("first", "last") and providers:
         return providers[0 if policy == "first" else -1].since_ms

@@ -7,7 +7,7 @@
     done (the caller gets exactly one final response; the provider of an abandoned call gets ``cancel``)
 
 A call is indexed twice: in the caller's ``Session.calls`` by the caller's ``seq``, and in the provider's
-``Session.pending`` by a seq that the server assigns. Its deadline is on the hub's timer wheel.
+``Session.pending`` by a sequence number that the server assigns. Its deadline is on the hub's timer wheel.
 """
 
 from __future__ import annotations
@@ -130,7 +130,8 @@ class RoutedCall(PendingCall):
     """A call that another session on this node must answer.
 
     Attributes:
-        index: The call's frame number in the provider's session.
+        index: The position of the call among all the frames sent to the provider. It shows whether the call was
+            transmitted before the provider disconnected.
         open: The procedure name while more chunks are expected, otherwise "".
         asked: The request, kept while the provider may still decline it.
         passed: The providers that declined.
@@ -241,7 +242,10 @@ class RoutedCall(PendingCall):
 
 
 class ObservedCall(RoutedCall):
-    """A call that observers have seen. The fast path does not know this class, so they also see the reply."""
+    """A call that message observers have seen.
+
+    The C fast path does not handle this subclass. The reply is therefore routed in Python, where the observers see it.
+    """
 
     __slots__ = ()
 

@@ -39,7 +39,7 @@ TAKEN_OVER: Final = "wamp.registration.taken_over"
 TARGETS: Final = frozenset((kinds.USER, kinds.DEVICE, kinds.SESSION, kinds.PROCEDURE, kinds.PROVIDER, kinds.ALL))
 """The fields that direct a call to a specific target."""
 NAMED: Final = frozenset((kinds.PROCEDURE, kinds.PROVIDER))
-"""The fields that prevent a call from being passed to another provider."""
+"""If a call has one of these fields, it is not passed to another provider when its provider declines it."""
 
 
 def _try_next_provider(
@@ -82,7 +82,7 @@ class ProcedureRouter:
         """The number of registrations of each name in all realms. Patterns are counted under ``ANY_PATTERN``."""
 
     def may_be_registered(self, name: str) -> bool:
-        """Return whether any session, in any realm, might provide ``name``. Only a False result is certain."""
+        """Return False if no session in any realm provides ``name``. True means only that a session might."""
         return name in self._registered or ANY_PATTERN in self._registered or self._hub.remote_nodes is not None
 
     # --- callers --------------------------------------------------------------------------------------------------
@@ -194,9 +194,9 @@ class ProcedureRouter:
         """Summarize the local providers eligible for ``message``, for load balancing between nodes.
 
         Returns:
-            None if there are no such providers. Otherwise, the procedure's key, the weight of the connected providers
-            and their number of pending calls. If a provider has bound the call's ordering key, the time of binding
-            replaces the weight.
+            None if there are no such providers. Otherwise a tuple of three values: the procedure's key, the weight of
+            the connected providers (see ``load_balancing.share``), and their number of pending calls. If a provider has
+            bound the call's ordering key, the second value is the time at which it bound the key.
         """
         found = realm.procedures.get(name)
         candidates = [] if found is None else [found]
@@ -421,8 +421,8 @@ class ProcedureRouter:
     def vanished(self, provider: Session, unsent: int) -> None:
         """Fail the calls that never reached a provider before it disconnected.
 
-        These are the calls among the last ``unsent`` frames queued for the provider. Their callers are told that they
-        were not executed.
+        These are the calls among the last ``unsent`` frames queued for the provider. Each caller receives an error
+        which says that its call was not executed.
         """
         for pending in list(provider.pending.values()):
             assert isinstance(pending, RoutedCall)
@@ -478,8 +478,8 @@ def patterns_for(realm: Realm, name: str) -> list[Procedure]:
 def width(key: str) -> tuple[bool, int, tuple[int, bool, int], list[bool]]:
     """Return a sort key that puts more specific procedure keys first.
 
-    Exact names come first, then longer prefixes, then ``breadth``. Ties go to the pattern with the earlier literal
-    segment.
+    Exact names sort before patterns. Patterns are sorted by the length of their prefix, longest first, and then by
+    ``breadth``. If two patterns are still equal, the one that has a literal segment earlier comes first.
     """
     name, _, prefix = key.partition("\n")
     return names.is_pattern(name), -len(prefix), breadth(name), [segment == "*" for segment in name.split(".")]

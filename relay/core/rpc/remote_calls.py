@@ -4,9 +4,10 @@
        ── further chunks ═══════════════════════════════════════════════════════════════════════▶──
        ◀── partial replies, reply, error ═══════════════════════════════════════════════════════◀──
 
-The caller's node enforces the deadline and chooses a node, which then chooses one of its providers. If that node has no
-provider after all, the call goes to another, unless further chunks have already been sent. If the provider's node is
-lost, the call may have started, so it fails with ``provider_lost``.
+The caller's node enforces the deadline and chooses a node, which then chooses one of its providers. If that node turns
+out to have no provider, the call is sent to another node. This is not possible for a streamed call once its second
+chunk has been sent. If the provider's node is lost, the provider may already have started the call. The call is
+therefore not retried, and fails with ``provider_lost``.
 """
 
 from __future__ import annotations
@@ -31,12 +32,14 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 CANCEL_S: Final = 5.0
-"""Seconds past its deadline after which an inbound call is ended. The caller's node normally cancels it first."""
+"""How long after its deadline a call from another node is ended. The caller's node normally cancels it before then."""
 FORWARDED_TO_NODES: Final = FORWARDED | {kinds.PROVIDER}
 
 
 class CallPlan(msgspec.Struct, frozen=True, gc=False):
-    """Describes how to route an outbound call, and to route it again if a node has no provider. Calls can share one.
+    """The information needed to route a call to another node, and to retry it if that node has no provider.
+
+    Several calls can share one plan.
 
     Attributes:
         here: Whether to consider this node's providers.
@@ -157,13 +160,19 @@ class InboundRemoteCall(RoutedCall):
 
 
 class ObservedOutboundCall(OutboundRemoteCall):
-    """An outbound call that observers have seen. The fast path does not know this class, so they also see the reply."""
+    """An outbound call that message observers have seen.
+
+    The C fast path does not handle this subclass. The reply is therefore routed in Python, where the observers see it.
+    """
 
     __slots__ = ()
 
 
 class ObservedInboundCall(InboundRemoteCall):
-    """An inbound call that observers have seen. The fast path does not know this class, so they also see the reply."""
+    """An inbound call that message observers have seen.
+
+    The C fast path does not handle this subclass. The reply is therefore routed in Python, where the observers see it.
+    """
 
     __slots__ = ()
 
@@ -220,7 +229,7 @@ class RemoteCallRouter:
         return True
 
     def retry(self, call: OutboundRemoteCall) -> bool:
-        """Route a call again after a node has reported that it has no provider. Return False if there is no other."""
+        """Route a call again after a node has reported that it has no provider. Return False if no provider is left."""
         if call.plan.target.what == internode.PROCEDURE:
             return self._retry_procedure(call)
         return self._retry_session(call)

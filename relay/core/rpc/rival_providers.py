@@ -1,7 +1,13 @@
-"""Leaves one ``single`` provider per procedure after a partition, during which each side may have accepted its own.
+"""Removes duplicate providers of a procedure after a network partition.
 
-A provider whose client is disconnected gives way at once, because the other is probably that client's new session.
-Of two connected providers, the one on the node with the higher number stays. The loser receives an ``unregister``.
+A procedure with the ``single`` policy may have only one provider in the cluster. During a partition, however, each side
+may accept its own. When the nodes reconnect, the conflict is resolved in two steps:
+
+- A provider whose client is disconnected is removed at once, because the other provider is probably the same client
+  with a new session.
+- If both providers are connected, the provider on the node with the higher number is kept.
+
+The client of a removed provider receives an ``unregister`` frame.
 """
 
 from __future__ import annotations
@@ -17,18 +23,18 @@ if TYPE_CHECKING:
     from relay.core.rpc.procedures import ProcedureRouter
 
 STEP_S: Final = 1.0
-"""The time between the two steps, in which the other nodes announce the providers that they have removed."""
+"""The delay before the second step. It gives the other nodes time to announce which providers they have removed."""
 
 
 class RivalProviders:
-    """Removes this node's ``single`` providers that conflict with one on another node."""
+    """Removes this node's ``single`` providers if another node has a provider for the same procedure."""
 
     def __init__(self, hub: Hub, procedures: ProcedureRouter) -> None:
         self._hub = hub
         self._procedures = procedures
 
     def resolve(self) -> None:
-        """Start resolving conflicts, now that a returning node's providers are known."""
+        """Start resolving conflicts. Call this when a node has reconnected and announced its providers."""
         if self._remove(settled=False):
             self._hub.wheel.after(STEP_S, self._settle)
 
@@ -37,7 +43,10 @@ class RivalProviders:
             self._hub.wheel.after(STEP_S, self._settle)
 
     def _remove(self, *, settled: bool) -> bool:
-        """Remove the providers that lose. Return whether any conflict remains that this node may have to resolve."""
+        """Remove the local providers that lose a conflict. ``settled`` is False in the first step.
+
+        Return whether any conflict remains that this node may have to resolve later.
+        """
         remote_nodes, remains = self._hub.remote_nodes, False
         assert remote_nodes is not None
         for realm in list(self._hub.realms.values()):

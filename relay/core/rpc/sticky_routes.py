@@ -1,4 +1,4 @@
-"""Sticky routing: sends calls to the providers that have a label, or to the one that has bound a key.
+"""Sticky routing: sends calls to the providers that have a label, or to the provider that has bound a key.
 
     $route.bind {"procedure": "room.move", "key": "42"} ─▶ calls with ordering_key 42 go to this provider
     register with {"labels": ["canary"]}                ─▶ calls with that label go to providers that have it

@@ -4,11 +4,12 @@ A call such as ``$raft.put`` is allowed in two cases:
 
 - The session has a matching ``call`` permission whose first segment is literally ``$raft``. Wildcards do not count.
 
-- Local access is enabled, and the client is connected from this host over plain TCP or a Unix socket, is in the realm
-  ``default``, and may call everything (``**``).
+- Local access is enabled and the client is local. A local client is connected from this host over plain TCP or a Unix
+  socket, belongs to the realm ``default``, and has the ``call`` permission ``**``.
 
-WebSocket and TLS clients never count as local, because behind a reverse proxy all of them would. A proxy that forwards
-plain TCP must use the PROXY protocol, or else access must be set to ``permitted``.
+WebSocket and TLS clients never count as local, because behind a reverse proxy they would all appear to come from this
+host. A proxy that forwards plain TCP has the same effect. It must therefore use the PROXY protocol, unless local access
+is disabled by setting the access to ``permitted``.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 LOCAL_TRANSPORTS: Final = ("tcp", "unix")
 REALM: Final = "default"
 ALL_REALMS: Final = ("$backup",)
-"""The procedures that expose the data of every realm. No permission opens them to a session outside ``REALM``."""
+"""The procedures that expose the data of every realm. Only sessions in ``REALM`` can be allowed to call them."""
 
 
 class SystemProcedureGuard:
