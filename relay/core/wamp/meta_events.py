@@ -37,9 +37,9 @@ WORDS: Final = {
     (SUBSCRIPTION, True): ("on_create", "on_subscribe"), (SUBSCRIPTION, False): ("on_delete", "on_unsubscribe"),
     (REGISTRATION, True): ("on_create", "on_register"), (REGISTRATION, False): ("on_delete", "on_unregister"),
 }  # fmt: skip
-"""Maps (kind, added) to two event names.
+"""The names of the two events to publish when a subscription or registration is added (True) or removed (False).
 
-One event is sent only for the first session to join or the last to leave. The other is sent for every session.
+The first event is sent only when the first session joins or the last session leaves. The second is sent every time.
 """
 TOPICS: Final = (ON_JOIN, ON_LEAVE, *(what + word for (what, _), words in WORDS.items() for word in words))
 
