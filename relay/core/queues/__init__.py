@@ -19,4 +19,13 @@
     metrics        per-queue counters
     migration      moves a session's consumers to another node
     cluster        access to queues whose leader is another node
+
+Terms used in this package:
+
+- A *put* is a request to enqueue a message. The store gives each message a *number*, which clients call its offset.
+- A *lease* reserves a delivered message for one consumer for a limited time. The consumer *holds* the message.
+- A consumer *settles* a message by acknowledging it (ack) or rejecting it (nack).
+- A *dead letter* is a message that was set aside because it could not be processed.
+- The *stored name* of a queue is its name in the store. It differs from the client's name for the queue only in the
+  case of a user's inbox: ``$inbox`` is stored as ``$inbox.USER``.
 """

@@ -36,8 +36,8 @@ PEEK_DEFAULT: Final = 20
 NUMBER_MAX: Final = (1 << 63) - 1
 """The largest message number that a request may contain.
 
-A cluster could not decode a Raft command with a larger number, and that command would block all later commands from
-this node.
+In a cluster, the number becomes part of a Raft command. A command with a larger number could not be decoded, and would
+block all later commands from this node.
 """
 CHUNK: Final = 500
 CHUNK_BYTES: Final = 8_388_608
@@ -45,7 +45,7 @@ CHUNK_BYTES: Final = 8_388_608
 
 
 class QueueCommand(msgspec.Struct, frozen=True):
-    """The body of a ``queue`` frame. ``after`` is an exclusive lower bound on message numbers."""
+    """The body of a ``queue`` frame. Listings start with the first message whose number is above ``after``."""
 
     op: str
     after: int = 0
@@ -71,7 +71,7 @@ class QueueAdmin:
         }
 
     def execute(self, session: Session, message: Message, name: str) -> None:
-        """Run the command in ``message`` on the queue whose stored name is ``name``."""
+        """Run the command in ``message`` on a queue. ``name`` is the queue's name in the store."""
         command = read(message, QueueCommand)
         op = self._ops.get(command.op)
         if op is None:

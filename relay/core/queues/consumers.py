@@ -1,8 +1,9 @@
 """Queue consumers: client sessions, and the node's own services.
 
-A consumer may hold up to ``credits`` unsettled messages (its prefetch limit). A message whose lease has expired still
-counts against that limit until the consumer acks or nacks it, even if it was redelivered elsewhere. This stops a hung
-consumer from receiving more and more messages.
+A consumer *holds* a message from its delivery until the consumer acks or nacks it. It may hold up to ``credits``
+messages at a time (its prefetch limit). Each delivery comes with a *lease*, and the message is redelivered if the lease
+expires. The message still counts against the first consumer's limit until that consumer acks or nacks it. This stops a
+hung consumer from receiving more and more messages.
 """
 
 from __future__ import annotations
@@ -43,14 +44,14 @@ class Consumer:
         self.claimed: set[int] | None = None
         """The messages that this consumer held before a leader change.
 
-        It may acknowledge them even if another consumer now holds them. See ``cluster.claims``.
+        The consumer may acknowledge these messages even if another consumer now holds them. See ``cluster.claims``.
         """
         self.ringed = False
-        """Whether it is in the queue's round-robin ring of consumers waiting for messages."""
+        """Whether the consumer is in the queue's round-robin list of consumers that are waiting for a message."""
         self.stopped = False
-        """Whether it has stopped taking new messages. It may still settle those that it holds."""
+        """Whether the consumer has stopped taking new messages. It may still ack or nack the messages it holds."""
         self.cut = False
-        """Whether its connection closed without a goodbye frame and has not been resumed."""
+        """Whether the consumer's connection closed without a goodbye frame, and its session has not resumed."""
 
     def wants(self) -> bool:
         """Return whether the consumer can take another message now."""
@@ -107,11 +108,14 @@ class SessionConsumer(Consumer):
         self.session = session
         self.name = name
         self.request: Message | None = None
-        """The consume request, if its reply is waiting for the messages held before a leader change to be loaded."""
+        """The consume request whose reply is being delayed, or None.
+
+        After a leader change, the reply waits until the messages that the consumer already holds have been loaded.
+        """
         self._congested = False
 
     def wants(self) -> bool:
-        """Return whether the consumer can take another message, and its client has read the earlier ones."""
+        """Return whether the consumer can take another message. It cannot while its connection is congested."""
         return not self._congested and Consumer.wants(self)
 
     def here(self) -> bool:
@@ -178,7 +182,10 @@ class LocalConsumer(Consumer):
         self._take(Delivery(entry.number, decode_frame(entry.frame), entry.deliveries, entry.at_ms))
 
     def ack(self, number: int, done: Callable[[errors.RelayError | None], None] | None = None) -> None:
-        """Acknowledge a message. ``done`` is called once that is stored. Raises ``NotFound`` if it is not held."""
+        """Acknowledge a message, and call ``done`` once the acknowledgement has been stored.
+
+        Raises ``NotFound`` if this consumer does not hold the message.
+        """
         self.queue.registry.outcomes.ack(self, number, done)
         self.queue.run()
 
@@ -191,12 +198,15 @@ class LocalConsumer(Consumer):
         self.queue.run()
 
     def release(self, number: int, delay_s: float = 0.0) -> None:
-        """Requeue a message after ``delay_s`` without counting the delivery. Raises ``NotFound`` if it is not held."""
+        """Requeue a message after ``delay_s`` seconds, without counting this delivery as a failed attempt.
+
+        Raises ``NotFound`` if this consumer does not hold the message.
+        """
         self.queue.registry.outcomes.release(self, number, delay_s)
         self.queue.run()
 
     def credit(self, more: int) -> None:
-        """Add ``more`` credits, or remove some if it is negative."""
+        """Change the number of messages that the consumer may hold by ``more``, which may be negative."""
         self.credits += more
         self.queue.join(self)
         self.queue.run()

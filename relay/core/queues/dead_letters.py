@@ -65,8 +65,8 @@ class DeadLetters:
 def dead_letter(channel: str, queue: str, entry: WindowEntry, reason: str, own: bool = True) -> Message:
     """Build the publication for a dead letter.
 
-    It has the message's body, and ``dead.*`` metadata that gives the origin and ``reason``. If ``own`` is true, the
-    message's original metadata is included too.
+    The publication has the same body as the message. Its ``dead.*`` metadata records where the message came from, and
+    the ``reason``. If ``own`` is true, the message's original metadata is included too.
     """
     try:
         stored = decode_frame(entry.frame)

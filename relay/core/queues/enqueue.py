@@ -4,6 +4,9 @@
     push to a user, level 1 or 2    ──▶ the user's inbox
     push to a user, no level        ──▶ the inbox, if the ``pushes`` rule for the message's name requires it
 
+A push is a one-way direct message. Its *level* is its delivery guarantee: 0 for at most once, 1 for at least once and 2
+for exactly once. An *inbox* is a queue that belongs to one user.
+
 The reply is sent once the message is stored. Its ``offset`` is the message's number in the queue.
 """
 
@@ -43,7 +46,7 @@ PUSHES_KNOWN_MAX: Final = 10_000
 
 
 def inbox_of(user: str) -> str:
-    """Return the stored name of a user's inbox. The user name is appended unchanged, so names cannot collide."""
+    """Return the name of a user's inbox in the store. It ends with the unmodified user name, so it is unique."""
     return f"{INBOX}.{user}"
 
 

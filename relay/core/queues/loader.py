@@ -4,7 +4,8 @@
     delayed or retrying ──▶ one timer per message
     skipped             ──▶ one timer per queue, for the earliest
 
-Each queue has at most one read in progress. If a message is stored during the read but not added to the window,
+A *window* is the part of a queue that is kept in memory (see ``window``). Each queue has at most one store read in
+progress. A message may be stored during that read without being added to the window. In that case
 ``QueueWindow.missed`` is set, so that the end of the read is not mistaken for the end of the queue.
 """
 
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.queue_reading")
 
 TIMER_S_MAX: Final = 86_400.0
-"""The longest timer. Later deadlines are rechecked once a day."""
+"""The maximum delay of a timer. If a message is due later than this, its timer is set again once a day."""
 
 
 class QueueLoader:
@@ -44,7 +45,7 @@ class QueueLoader:
     def offer(self, window: QueueWindow, entry: WindowEntry, now_ms: int) -> None:
         """Offer a message to its queue's window, and set a timer if it is delayed or waiting for a retry.
 
-        If a consumer held the message before a leader change and has claimed it, its lease is restored.
+        If a consumer has reported that it held the message before a leader change, the consumer's lease is restored.
         """
         window.offer(entry, now_ms)
         if entry.queue.claims:
@@ -82,7 +83,8 @@ class QueueLoader:
     def clock_set(self, queue: Queue, by_ms: int) -> None:
         """Adjust timers after the system clock jumps by ``by_ms``.
 
-        Retry backoffs keep their duration, while ``deliver_at`` times follow the new clock.
+        A message that is waiting for a retry waits just as long as it would have. A message with a ``deliver_at`` time
+        is delivered when the new clock shows that time.
         """
         window = queue.window
         if window is None:
@@ -146,7 +148,7 @@ class QueueLoader:
     def _recount(self, queue: Queue, window: QueueWindow) -> None:
         """Correct the queue's counts, which may include messages that have expired in the store.
 
-        This is possible only when all waiting messages are in memory.
+        The counts can be corrected only when all waiting messages are in memory.
         """
         known = len(window.entries) + len(window.gone)
         if not window.passed_from and not window.passed_keys and known < queue.waiting:

@@ -1,8 +1,8 @@
 """Per-queue counters for ``/metrics``.
 
-Up to ``queue_limits.metrics_max`` queues have their own series, and the rest share one. A series lasts as long as the
-node runs, even if its queue is empty, so that graphs have no gaps. All user inboxes share one series, as do all webhook
-queues.
+Up to ``queue_limits.metrics_max`` queues have their own time series, and the remaining queues share a single series. A
+series lasts as long as the node runs, even if its queue is empty, so that graphs have no gaps. All user inboxes share
+one series, as do all webhook queues.
 """
 
 from __future__ import annotations

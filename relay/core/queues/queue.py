@@ -6,7 +6,7 @@
                                                      └─ deliveries_max ───────▶ dead letter, with a reason
 
 A queue without consumers holds only counters. Its window (the messages in memory) is created for the first consumer.
-The window is dropped once the last consumer has left and no store operation is pending. ``settlement`` handles the
+The window is discarded once the last consumer has left and no store operation is pending. ``settlement`` handles the
 results of deliveries, and ``loader`` reads from the store.
 """
 
@@ -37,7 +37,7 @@ class Queue:
 
     Attributes:
         registry: The ``QueueRegistry``, which provides the store, clock, counters and rules.
-        waiting: The number of stored messages that are neither settled nor dead.
+        waiting: The number of stored messages that have not been acknowledged or moved to the dead letters.
         bytes: The size of the stored messages.
     """
 
@@ -59,9 +59,14 @@ class Queue:
         self.waits = False
         """Whether delivery is suspended after a leader change, while consumers report the messages that they hold."""
         self.claims: dict[int, Consumer] | None = None
-        """The messages that consumers reported holding after a leader change and that are not loaded yet, by number."""
+        """The messages that must be loaded because a consumer held them before a leader change.
+
+        Maps each message number to that consumer.
+        """
         self.putting = 0
-        """The number of puts being written to the store. ``putting_bytes`` and ``settling`` also count pending writes.
+        """The number of new messages that are being written to the store.
+
+        ``putting_bytes`` is their total size. ``settling`` is the number of acks and other settlements being written.
         """
         self.putting_bytes = 0
         self.settling = 0
@@ -70,13 +75,16 @@ class Queue:
         self.reading = False
         """Whether a store read is in progress."""
         self.alarm: TimerCall | None = None
-        """The timer for the earliest delayed message that was left in the store. It is due at ``alarm_due``."""
+        """The timer that reloads delayed messages that did not fit in the window. It fires at ``alarm_due``."""
         self.alarm_due = 0
         self._ring: deque[Consumer] | None = None
         self._running = False
 
     def chunk(self, size: int, most: int) -> int:
-        """Estimate how many messages fit in ``size`` bytes, from their average size. The result is 1 to ``most``."""
+        """Estimate how many messages fit in ``size`` bytes, from their average size.
+
+        The result is between 1 and ``most``.
+        """
         messages = self.waiting + self.dead
         if messages <= 0 or self.bytes * most <= size * messages:
             return most
@@ -131,7 +139,7 @@ class Queue:
     # --- consumers ------------------------------------------------------------------------------------------------
 
     def join(self, consumer: Consumer) -> None:
-        """Add a consumer, or recheck whether an existing one wants messages. Call ``run`` afterwards."""
+        """Add a consumer, or check whether an existing consumer can take messages again. Call ``run`` afterwards."""
         if self.consumers is None:
             self.consumers = {}
             self._ring = deque()
@@ -153,7 +161,7 @@ class Queue:
         self.stop(consumer)
 
     def stop(self, consumer: Consumer) -> None:
-        """Stop delivering to a consumer. It may still settle the messages that it holds."""
+        """Stop delivering to a consumer. It may still ack or nack the messages that it holds."""
         consumer.stopped = True
         if self.consumers is not None:
             self.consumers.pop(consumer, None)
@@ -244,7 +252,7 @@ class Queue:
         self.run()
 
     def cut(self, consumer: Consumer) -> None:
-        """Limit a consumer's leases to ``absence_s`` after its connection closed without a goodbye frame."""
+        """Make a consumer's leases expire in ``absence_s`` seconds, because its connection was lost unexpectedly."""
         consumer.cut = True
         for entry in consumer.held.values():
             if entry is not None and entry.state == LEASED:
@@ -276,7 +284,7 @@ class Queue:
         self.run()
 
     def drop_alarm(self) -> None:
-        """Cancel the timer for the delayed messages that were left in the store."""
+        """Cancel the timer that reloads delayed messages that did not fit in the window."""
         if self.alarm is not None:
             self.alarm.cancel()
             self.alarm = None

@@ -4,8 +4,9 @@
     consume … ─▶ QueueSessions ──┼─▶ QueueRegistry ─▶ Queue, with its window and consumers ─▶ store
     queue ─────▶ QueueAdmin ─────┘
 
-A session refers to its user's inbox as ``$inbox``, whose stored name is ``$inbox.USER``. Other names that start with
-``$`` belong to the node's services. At start-up, requests are buffered until the list of queues has been loaded.
+A session refers to its user's inbox as ``$inbox``, but the store knows the inbox as ``$inbox.USER``. The name in the
+store is called the *stored name*. Other names that start with ``$`` belong to the node's services. At start-up,
+requests are buffered until the list of queues has been loaded.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class Queues:
         self.puts = EnqueueHandler(hub, self.registry, behind)
         self.admin = QueueAdmin(hub, self.registry)
         hosted = self.hosted = QueueSessions(hub, self.registry)
-        """The consumers of the queues that this node leads. On a standalone node, that is all queues."""
+        """The consumers of the queues that this node leads. A standalone node leads all queues."""
         self.sessions: QueueSessions | QueueProxy = hosted
         """The object to notify of session lifecycle events."""
         self.schedules = Scheduler(hub, self.put)
@@ -169,7 +170,7 @@ class Queues:
         Args:
             done: Called with the ``QueuePut``, which has either ``number`` or ``error`` set.
             key: An idempotency key.
-            key_s: Seconds to remember the key, if longer than the queue's ``idempotency_s``.
+            key_s: How many seconds to remember the key. The queue's ``idempotency_s`` applies if it is longer.
         """
         if self.clients is not None:
             self.clients.put(realm, name, message, done or (lambda put: None), key, key_s)
@@ -189,7 +190,7 @@ class Queues:
 
         Args:
             take: Called with each ``Delivery``.
-            credits: Maximum number of unsettled messages.
+            credits: The maximum number of messages that have been delivered but not yet acked or nacked.
             lease_s: The acknowledgement timeout, or None for the queue's default.
         """
         queue = self.registry.get(realm, name)

@@ -57,7 +57,8 @@ class Recount:
             self._soon(self.step)
             return
         queue = self._queue
-        # The difference covers changes during the recount. A message counted twice can only make the count too high.
+        # Add any growth of the queue during the recount. A new message may be counted twice, but that can only make the
+        # result too high, never too low.
         queue.waiting = max(0, min(queue.waiting, self._found + max(0, queue.waiting - self._waiting)))
         if not queue.dead:
             queue.bytes = max(0, min(queue.bytes, self._size + max(0, queue.bytes - self._bytes)))

@@ -2,9 +2,10 @@
 
     put, settle ──▶ buffered ──next reactor iteration──▶ one batch of each ──▶ store ──▶ done, once per batch
 
-A put enqueues a message, and a settlement acknowledges or dead-letters one. The store combines the batches that arrive
-during a commit. Pending writes are bounded by ``pending_max``: further puts are rejected, and delivery pauses while
-that many settlements are pending.
+A put enqueues a message, and a settlement records the result of a delivery, such as an acknowledgement. If several
+batches arrive while the store is committing, it writes them together in its next commit. Pending writes are limited by
+``pending_max``. While that many puts are pending, further puts are rejected. While that many settlements are pending,
+delivery pauses.
 """
 
 from __future__ import annotations
@@ -40,10 +41,11 @@ INBOX: Final = "$inbox"
 WEBHOOKS: Final = "$webhook."
 """The name prefix of webhook queues.
 
-Webhooks access the store directly, so the registry does not keep counts for these queues: they would go stale.
+Webhooks access the store directly, so any counts that the registry kept for these queues would become wrong. The
+registry therefore ignores them.
 """
 SINKS: Final = "$bridge."
-"""The prefix of bridge outboxes, which also access the store directly."""
+"""The name prefix of the queues for messages to external brokers. Like webhook queues, they bypass the registry."""
 
 NO_RULE: Final = QueueRule(pattern="**")
 
@@ -59,7 +61,8 @@ class QueueRegistry:
     """Holds a node's active queues and the resources that they share.
 
     Attributes:
-        queues: The queues that have messages or consumers, by (realm, stored name).
+        queues: The queues that have messages or consumers, by realm and stored name. The *stored name* is the queue's
+            name in the store, such as ``$inbox.ann`` for an inbox.
     """
 
     def __init__(self, hub: Hub, publish: Publish) -> None:
@@ -196,7 +199,7 @@ class QueueRegistry:
         recount.step()
 
     def settle(self, settle: QueueSettlement) -> None:
-        """Add a settlement to the next batch. Its ``context`` must be (entry, done callback)."""
+        """Add a settlement to the next batch. Its ``context`` must be a tuple of window entry and callback."""
         self.settling += 1
         self._settles.append(settle)
         if not self._scheduled:

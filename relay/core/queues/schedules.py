@@ -6,9 +6,10 @@
       ▲                                                                              │
       └───────── timer, system clock change, or retry after a full queue ────────────┘
 
-The idempotency key consists of the schedule's name and the due time. The store keeps it for longer than ``missed_s``,
-so catching up after a restart never runs a job twice. Each job also remembers the last due time that it handled, so
-setting the clock back does not repeat it. Only a backward jump of more than ``CORRECTED_S`` resets that time.
+The idempotency key consists of the schedule's name and the due time. After a restart, a job still runs if it was due
+within the last ``missed_s`` seconds. The store keeps the key for longer than that, so the job cannot run twice. Each
+job also remembers the last due time that it handled, so the job does not run again if the clock is set back. That time
+is forgotten only if the clock jumps back by more than ``CORRECTED_S``.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ if TYPE_CHECKING:
 LATE_S: Final = 60.0
 """A job that is at most this many seconds late still runs, regardless of ``missed_s``.
 
-The node may have been busy, or the host suspended.
+The node may have been busy, or the host may have been suspended.
 """
 CORRECTED_S: Final = 3 * 3600.0
 """If the clock jumps back by more than this, jobs forget which due times they have already handled.
 
-Such a jump means that the clock was wrong, and cron treats it the same way. Without this rule, a host that boots with
-its clock years ahead would, once corrected, run no jobs for years.
+Such a jump means that the clock was wrong, and cron treats it the same way. Suppose that a host boots with its clock
+years ahead, and the clock is then corrected. Without this rule, the host would run no jobs for years.
 """
 LOOK_S_MAX: Final = 3600.0
 """The longest interval between checks."""
@@ -178,7 +179,10 @@ class Scheduler:
         hub.clock_watch.tell.append(self._clock_set)
 
     def start(self) -> None:
-        """Start the jobs, catching up on any missed within ``missed_s``. Call it once the queues are usable."""
+        """Start the jobs, and run those that were due within the last ``missed_s`` seconds.
+
+        Call this when the queues are ready for use.
+        """
         if not self._started:
             self._started = True
             self._use(self._hub.config.schedules, late=True)

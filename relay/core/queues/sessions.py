@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 INBOXES: Final = inbox_of("")
-"""The prefix of the stored names of inboxes."""
+"""The prefix that the names of all user inboxes have in the store."""
 CREDITS_DEFAULT: Final = 1
 """By default, a consumer receives one message at a time."""
 
@@ -39,7 +39,8 @@ class Settlement(msgspec.Struct, frozen=True):
         offsets: Message numbers, in addition to the frame's ``offset`` field.
         delay_ms: The delay before redelivery, or None for the queue's backoff.
         dead: Dead-letter the messages instead of retrying them.
-        released: Do not count this delivery. Without ``delay_ms``, redeliver immediately.
+        released: Do not count this delivery as a failed attempt. The message is redelivered immediately unless
+            ``delay_ms`` is set.
     """
 
     offsets: tuple[int, ...] = ()
@@ -95,7 +96,7 @@ class QueueSessions:
     # --- frames ---------------------------------------------------------------------------------------------------
 
     def stored_name(self, session: Session, name: str, action: Action) -> str:
-        """Check the session's permission for ``action`` on queue ``name``, and return the queue's stored name."""
+        """Check the session's permission for ``action`` on queue ``name``, and return its name in the store."""
         if name == INBOX:
             if not session.user:
                 raise errors.Denied("this session has no inbox: it has no user")
@@ -125,7 +126,7 @@ class QueueSessions:
         The reply is delayed until those messages are leased to the consumer, because the client may acknowledge them in
         its next frame.
 
-        Messages that are leased to the consumer but missing from ``held`` are requeued. None of them can be on its way
+        Messages that are leased to the consumer but missing from ``held`` are requeued. They cannot still be in transit
         to the client, because the client's node forwards no deliveries while it waits for this reply.
         """
         consumer = self._enter(session, message)
@@ -184,7 +185,7 @@ class QueueSessions:
         return consumer
 
     def unconsume(self, session: Session, message: Message) -> None:
-        """Stop new deliveries. The session may still settle the messages that it holds."""
+        """Stop new deliveries. The session may still ack or nack the messages that it holds."""
         consumer = self._consumer(session, message.name)
         if consumer.stopped:
             raise errors.NotFound(f"this session does not consume queue {message.name}")
@@ -264,7 +265,7 @@ class QueueSessions:
 
 
 class _SettlementReply:
-    """Replies to an ack or nack once all of its settlements are stored."""
+    """Replies to an ack or nack once the result has been stored for every message that it lists."""
 
     __slots__ = ("_error", "_hub", "_left", "_message", "_session", "_size", "missing")
 
@@ -278,7 +279,7 @@ class _SettlementReply:
         self.missing: list[int] = []
 
     def settled(self, error: errors.RelayError | None) -> None:
-        """Record the result of one settlement, and reply after the last."""
+        """Record the result for one message. Send the reply if it was the last message."""
         if error is not None and (self._error is None or isinstance(self._error, errors.NotFound)):
             self._error = error
         self._left -= 1

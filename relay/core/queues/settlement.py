@@ -4,7 +4,8 @@
             ├─ nack, lease expired, consumer gone ─▶ retrying, until its backoff ends
             └─ final attempt, or nack with dead ───▶ settling ─▶ dead, published on the dead-letter channel
 
-If a settlement cannot be stored, the message is delivered again.
+Recording the result of a delivery is called *settling* the message. If a settlement cannot be stored, the message is
+delivered again.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ class SettlementHandler:
     def __init__(self, registry: QueueRegistry) -> None:
         self._registry = registry
         self._extra_callbacks: dict[WindowEntry, list[Done]] = {}
-        """Callbacks for duplicate acks. After a leader change, these can arrive while a message is being settled."""
+        """Callbacks for duplicate acks.
+
+        After a leader change, a second ack for a message can arrive while the first is still being stored.
+        """
 
     # --- requests from consumers --------------------------------------------------------------------------------------
 
@@ -65,7 +69,10 @@ class SettlementHandler:
             done(None)  # the lease had expired, so the message is already awaiting redelivery
 
     def release(self, consumer: Consumer, number: int, delay_s: float = 0.0, done: Done | None = None) -> None:
-        """Requeue a message after ``delay_s`` without counting the delivery. Raises ``NotFound`` if it is not held."""
+        """Requeue a message after ``delay_s`` seconds, without counting this delivery as a failed attempt.
+
+        Raises ``NotFound`` if the consumer does not hold the message.
+        """
         entry = self._held(consumer, number)
         if entry.state == LEASED:
             entry.deliveries -= 1
@@ -92,9 +99,10 @@ class SettlementHandler:
         return True
 
     def _settled_before(self, consumer: Consumer, number: int, done: Done | None) -> bool:
-        """Check an ack for a message that was delivered by a previous leader. Return True if it is already settled.
+        """Prepare to handle an ack for a message that a previous leader delivered.
 
-        In that case, call ``done`` once the settlement is stored. Otherwise, reassign the message to ``consumer``.
+        If the message has already been settled, return True, and call ``done`` once that settlement is stored.
+        Otherwise, reassign the message to ``consumer`` and return False.
         """
         window = consumer.queue.window
         if window is not None and number in window.entries:

@@ -5,20 +5,30 @@
                                  ├─▶ blocked     by its ordering key          ▼
                                  └─▶ skipped     left in the store         retrying
 
-Messages are loaded in number order, starting after ``cursor``. Only some of those that cannot be delivered yet stay in
-memory: the delayed messages that are due soonest, and the first blocked ones. The rest are skipped ("passed over"). The
-window remembers only the number from which to reload them. It reloads delayed messages when the earliest is due
-(``passed_due``). It reloads blocked messages when no message with their ordering key is left in memory.
+A queue can be much larger than memory, so only a part of it is loaded: the window. Messages are loaded in the order of
+their numbers, starting after ``cursor``. Two kinds of message cannot be delivered yet:
+
+- A *delayed* message has a delivery time in the future. The window keeps the delayed messages that are due soonest.
+- A *blocked* message is waiting for an earlier message with the same ordering key. The window keeps the first blocked
+  messages that it finds.
+
+Other delayed and blocked messages are *skipped* (``passed`` in attribute names). They stay in the store, and the window
+remembers only the number from which to read again. Such a read is called a *rescan*. A rescan for delayed messages
+starts when the earliest skipped message is due (``passed_due``). A rescan for an ordering key starts when no message
+with that key is left in memory.
 
 Memory use is therefore bounded however large the queue is. If a queue has far more delayed messages than fit in memory,
-it is rescanned each time the delayed messages in memory (half a window) have become due. A rescan for an ordering key
-stops at the first message with that key. Loading then continues from where it was before the rescan (see ``leap``).
+it is rescanned repeatedly: once for every half window of messages that become due. A rescan for an ordering key stops
+at the first message with that key. Loading then continues from where it was before the rescan (see ``leap``).
 
-For each ordering key, only the first message is ready, leased or retrying; the others are blocked. A message that is
-not due and has never been delivered does not block its key.
+For each ordering key, only the first message can be ready, leased or retrying; the others are blocked. A delayed
+message does not block the other messages with its key until it is due.
 
-Invariants: a number is never in both ``entries`` and ``gone`` (settled, awaiting the store's confirmation). A message
-is never in memory while an earlier one with the same key has been skipped because of that key.
+Two invariants hold:
+
+- A message is never in both ``entries`` and ``gone``. The latter holds settled messages until the store has confirmed
+  their settlement.
+- If a message has been skipped because it was blocked, no later message with the same ordering key is in memory.
 """
 
 from __future__ import annotations
@@ -49,9 +59,10 @@ OVERHEAD_BYTES: Final = 128
 
 
 class WindowEntry(TimerEntry):
-    """A queue message in memory. It is also the timer for its lease, delay or retry, depending on ``state``.
+    """A queue message in memory.
 
-    ``consumer`` is the current or most recent holder.
+    The entry also serves as a timer. Depending on ``state``, it fires when the lease expires, the delay ends or a retry
+    is due. ``consumer`` is the consumer that holds the message, or that held it last.
     """
 
     __slots__ = (
@@ -107,7 +118,7 @@ class OrderingKeyQueue:
 
 
 class MemoryUsage:
-    """The total size of the messages in all of a node's windows. Subtract a window's ``total`` when dropping it."""
+    """The total size of the messages in all of a node's windows. When you discard a window, subtract its ``total``."""
 
     __slots__ = ("bytes",)
 
@@ -121,7 +132,7 @@ class QueueWindow:
     Attributes:
         size: Maximum number of ready messages. Delayed and blocked messages are each limited to half of this.
         bytes_max: Maximum total size of the ready messages.
-        total: The size of all messages, including settling ones, as counted in ``memory``.
+        total: The size of all messages in the window, including those being settled. It is part of ``memory.bytes``.
     """
 
     __slots__ = (
@@ -145,11 +156,11 @@ class QueueWindow:
         """The numbers of messages that were settled during the current store read. The read may still return them."""
         self.cursor = 0
         self.seen = 0
-        """The highest number that a read has returned."""
+        """The highest message number that a store read has returned."""
         self.caught_up = False
         """Whether every stored message is in memory or has been skipped."""
         self.missed = False
-        """Whether, during the current read, a message was stored without being added to the window."""
+        """Whether a message was stored during the current store read, but was not added to the window."""
         self.passed_due = 0
         self.passed_from = 0
         self.passed_keys: dict[str, int] = {}
@@ -165,7 +176,10 @@ class QueueWindow:
         return number in self.entries or number in self.gone or number in self.stale
 
     def room(self) -> int:
-        """Return how many messages to load: 0 if enough are ready or the store has no more."""
+        """Return how many messages to load.
+
+        The result is 0 if enough messages are ready, or if none are left to load.
+        """
         ready = self.counts[READY]
         if self.caught_up or ready * 2 >= self.size or (ready and self.bytes >= self.bytes_max):
             return 0
@@ -255,7 +269,7 @@ class QueueWindow:
         entry.state = state
 
     def make_ready(self, entry: WindowEntry, first: bool = False) -> None:
-        """Make an unblocked message deliverable. With ``first``, put it ahead of others of the same priority."""
+        """Mark a message as ready for delivery. If ``first`` is true, it goes ahead of others of the same priority."""
         self.move(entry, READY)
         level = self.ready[entry.priority]
         if first:
@@ -369,6 +383,6 @@ class QueueWindow:
 
 
 def _skip(window: QueueWindow, entry: WindowEntry) -> None:
-    """Record that a delayed message was left in the store. Such messages are reloaded when the earliest is due."""
+    """Record that a delayed message did not fit in the window. It is reloaded when the first such message is due."""
     window.passed_due = min(window.passed_due or entry.due_ms, entry.due_ms)
     window.passed_from = min(window.passed_from or entry.number, entry.number)

@@ -1,7 +1,7 @@
 """Restores leases after a queue's leader changes, so that messages in progress are not delivered twice.
 
-A lease reserves a delivered message for one consumer. Each consumer tells the new leader which messages it holds; these
-reports are called claims.
+A lease reserves a delivered message for one consumer. Leases exist only in the leader's memory, so each consumer tells
+the new leader which messages it holds. These reports are called claims.
 
     claim ─▶ found in memory, or loaded by ``read_claimed`` ─▶ leased to the consumer
                 │ already settled, or delivered to another consumer before the claim arrived
@@ -93,7 +93,7 @@ def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
 def prevails(entry: WindowEntry, consumer: Consumer) -> None:
     """Reassign a claimed message to ``consumer``, so that its acknowledgement is accepted.
 
-    This applies even if the message has meanwhile been delivered to another consumer.
+    The message is reassigned even if the new leader has already delivered it to another consumer.
     """
     other = entry.consumer
     if other is not None and other is not consumer and entry.number in other.held:

@@ -23,7 +23,8 @@ During this time, consumers send claims: reports of the messages that they alrea
 STEP_S: Final = 0.1
 """The length of the steps in which ``CLAIMS_S`` is counted down.
 
-No claims can arrive while the process is stalled, so a stall of any length counts as at most two steps.
+If the process stalls, it cannot receive claims, so the stall must not use up the waiting time. A stall of any length
+therefore counts as at most two steps.
 """
 
 
@@ -66,11 +67,11 @@ class QueueFailover:
         self._host.handed_over()
 
     def came(self, put: QueuePut) -> None:
-        """Add a message that the previous leader enqueued. It reached the store only after this node took over."""
+        """Add a message that the previous leader enqueued, but that was stored only after this node took over."""
         self._queues.registry.get(put.realm, put.queue).stored(put)
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
-        """Apply a pause or resume that the previous leader submitted to the Raft log."""
+        """Pause or resume a queue because of a command that the previous leader submitted to the Raft log."""
         found = self._queues.registry.get(realm, queue)
         found.paused = paused
         found.run()
@@ -78,7 +79,7 @@ class QueueFailover:
     def gone(self, settle: QueueSettlement) -> None:
         """Apply a settlement, such as an acknowledgement, that the previous leader submitted to the Raft log.
 
-        This prevents the message from being redelivered.
+        Without this, the new leader would deliver the settled message again.
         """
         queue = self._queues.registry.find(settle.realm, settle.queue)
         if queue is None or settle.action not in (ACKED, DEAD):

@@ -1,13 +1,13 @@
-"""Serves the queues that this node leads to sessions on all nodes of the cluster.
+"""Handles requests for the queues whose leader is this node. The requests can come from sessions on any node.
 
 ::
 
     any node ── request ─▶ QueueLeader ─▶ RemoteSessionProxy ─▶ the same code as on a standalone node
          ◀── replies, deliveries ── ``tell`` ◀── send ──╯
 
-A remote session's messages are requeued when its node reports that it has ended, or when that node is unreachable for
-longer than the queue's ``absence_s``. After a leader change, nodes report which messages their sessions hold before
-delivery resumes.
+A remote session's messages are requeued when the session ends, or when its node has been unreachable for longer than
+the queue's ``absence_s``. After a leader change, delivery is suspended briefly so that the nodes can report which
+messages their sessions hold.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerEntry
 
 GONE_S: Final = 30.0
-"""How many seconds the proxies of a lost node's sessions are kept before they are ended."""
+"""How many seconds to keep the session proxies of a node that has become unreachable."""
 
 
 class _All:
@@ -96,7 +96,7 @@ class RemoteSessionProxy:
 
 
 class QueueLeader:
-    """Handles the requests that nodes forward for the queues that this node leads."""
+    """Executes the queue requests that other nodes forward to this node because it is the queue's leader."""
 
     def __init__(self, hub: Hub, nodes: IQueueRouting, queues: Queues) -> None:
         self._hub = hub
@@ -144,8 +144,8 @@ class QueueLeader:
     def _consume(self, session: Any, node: int, ask: QueueRequest, message: Message) -> None:
         session.peer = None if ask.away else CONNECTED
         if session.node != node:
-            # The session has migrated. If this is a delayed request from its old node, UNCONSUME makes the new node
-            # consume again.
+            # The session seems to have migrated, but this may be a delayed request from its old node. In that case,
+            # UNCONSUME makes the node that really has the session register its consumers again.
             for name in list(self._queues.hosted.sessions.get(session, ())):
                 session.send(Message(kinds.UNCONSUME, name))
             session.node = node
@@ -156,7 +156,7 @@ class QueueLeader:
             self._queues.hosted.consume(session, message)
 
     def handed_over(self) -> None:
-        """Drop the proxies that no longer consume anything here, after queues were handed over."""
+        """Drop the session proxies that have no consumers left. Call this after handing queues to another leader."""
         for each in list(self._proxies.values()):
             self._release(_session(each))
 
@@ -167,7 +167,7 @@ class QueueLeader:
             self._proxies.pop(session.id, None)
 
     def lost(self, node: int) -> None:
-        """Handle the loss of a node or its link. Its sessions have ``GONE_S`` to come back."""
+        """Handle the loss of a node or its link. Its session proxies end unless they are used within ``GONE_S``."""
         for each in list(self._proxies.values()):
             if each.node == node and each.ending is None:
                 each.peer = None

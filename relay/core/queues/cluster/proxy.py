@@ -2,9 +2,10 @@
 
     leader change ─▶ each consumer registers again and claims its messages ─▶ its buffered requests are sent
 
-A consumer accepts deliveries only from the node that confirmed its consume request. When it registers with a new
-leader, it can therefore list (claim) every message that it holds. The new leader redelivers all other messages,
-including any that were lost in transit or arrived late from the previous leader.
+A consumer accepts deliveries only from the node that confirmed its consume request. No delivery can therefore reach it
+while it is registering with a new leader, and it can send that leader a complete list of the messages that it holds.
+This is called *claiming* the messages. The new leader redelivers all other messages, including any that were lost in
+transit or arrived late from the previous leader.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class QueueProxy:
 
     Args:
         names: Resolves and authorizes the queue names that sessions use.
-        life: A unique ID for this incarnation of the node.
+        life: A unique ID that changes whenever the node restarts.
     """
 
     def __init__(self, hub: Hub, nodes: IQueueRouting, names: QueueSessions, behind: FrameSequencer, life: str) -> None:
@@ -143,8 +144,9 @@ class QueueProxy:
     ) -> None:
         """Stop tracking messages as held, now that the leader has answered their ack or nack.
 
-        ``until``, if given, is the consumer's delivery count when the request was sent. A message that has been
-        delivered again since then is still held.
+        After a nack, the message may be redelivered before the leader's answer arrives. For a nack, ``until`` is
+        therefore the value that ``consuming.deliveries`` had when the request was sent. Messages that were delivered
+        after that point remain held.
         """
         for each in offsets:
             if until is None or consuming.held.get(each, 0) <= until:
@@ -163,7 +165,7 @@ class QueueProxy:
         self.requests.send_waiting(consuming)
 
     def push(self, session: Session, message: Message, queue: str) -> None:
-        """Enqueue a push in the queue with this stored name. The session is answered later."""
+        """Send a push to the leader of ``queue``, and reply to the session once the leader has stored it."""
         key = message.get(kinds.IDEMPOTENCY_KEY, "")
         check_key(key)
 
@@ -261,7 +263,7 @@ class QueueProxy:
     # --- cluster changes ----------------------------------------------------------------------------------------------
 
     def lost(self, node: int) -> None:
-        """Handle the loss of a node, moving its consumers to the new leaders."""
+        """Handle the loss of ``node``. Its consumers register again with the new leaders."""
         for consumers in self.sessions.values():
             for each in consumers.values():
                 if each.node == node:
@@ -291,7 +293,7 @@ class QueueProxy:
 
 
 def _credited(consuming: RemoteConsumer, consume: Message, answered: Answered, answer: Message) -> None:
-    """Record a consumer's new credits (its prefetch limit), for when it registers again after a leader change.
+    """Save a consumer's new credits (its prefetch limit), so that it can request them again from a new leader.
 
     This does nothing if a newer consume request has replaced ``consume``.
     """

@@ -1,8 +1,11 @@
-"""Keeps this node's puts to a cluster queue in order, even when the leader changes.
+"""Keeps the messages that this node enqueues in order, even when the queue's leader changes.
 
-    pipelined: sent immediately ── leader change or failed put ─▶ new puts wait until none is in flight
-       ▲                                                                       │
-       └────────── on its response, the rest follow ◀── the oldest is sent alone ◀╯
+An enqueue request is called a *put*. Puts are normally pipelined: each is sent without waiting for earlier responses.
+After a leader change or a failed put, this could reorder messages, so the order is restored in three steps:
+
+1. New puts wait until no put is in flight.
+2. The oldest waiting put is sent alone.
+3. When the leader has answered that put, the remaining puts are sent and pipelining resumes.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class PutOrder:
-    """Orders the unanswered puts (enqueue requests) to one queue.
+    """Decides when to send each pending put (enqueue request) for one queue.
 
     Args:
         send: Sends one put to the leader.
@@ -36,7 +39,7 @@ class PutOrder:
         """A heap ordered by ``PendingRequest.serial``."""
 
     def wait(self, asked: PendingRequest) -> None:
-        """Add a new or failed put to the waiting ones."""
+        """Add a new or failed put to ``waiting``."""
         heapq.heappush(self.waiting, (asked.serial, asked))
 
     def take(self) -> PendingRequest:

@@ -6,8 +6,8 @@
              retried every ``AGAIN_S``; fails after ``ASK_S``
 
 A put is a request to enqueue a message. Every put has an idempotency key, so the message is stored only once however
-often the put is retried. A key is generated if the client gave none. ``put_order`` keeps puts in order. If a retried
-acknowledgement finds no message, the earlier attempt is taken to have succeeded.
+often the put is retried. A key is generated if the client gave none. ``put_order`` keeps puts in order. If an ack or
+nack is retried and the message no longer exists, the earlier attempt is assumed to have succeeded.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ if TYPE_CHECKING:
 AGAIN_S: Final = 0.05
 """Seconds before a request that found no leader is retried."""
 DEPOSED_S: Final = 0.25
-"""Seconds for which a former leader may still answer a put, as it does in an orderly handover."""
+"""How long to wait for a former leader to answer a put. It still answers if it handed over in an orderly way."""
 ASK_S: Final = 10.0
 """A request fails if no leader accepts it within this time."""
 ANSWER_S: Final = 20.0
-"""A request fails if the leader does not respond in this time. It exceeds the store's timeout for a quorum."""
+"""How long to wait for the leader's response. This is longer than the store's own timeout for reaching a quorum."""
 SWEEP_S: Final = 1.0
-"""Seconds between checks for those two timeouts."""
+"""Seconds between checks for requests that have exceeded ``ASK_S`` or ``ANSWER_S``."""
 OWN_KEY: Final = "\x01"
 """The prefix of generated idempotency keys."""
 NO_LEADER: Final = "no node of the cluster leads the queue now"
@@ -54,10 +54,13 @@ class RemoteConsumer:
     """A local session's consumer of a cluster queue.
 
     Attributes:
-        node: The leader it is registered with. While this is 0, it receives no deliveries.
-        known: Whether it has ever been registered with a leader.
-        waiting: Requests buffered until it is registered again.
-        held: Maps the number of each held message to the value of ``deliveries`` when it arrived.
+        node: The leader that the consumer is registered with, or 0 if there is none. While it is 0, the consumer
+            receives no deliveries.
+        known: Whether the consumer has ever been registered with a leader.
+        waiting: The consumer's requests, which are buffered until it has registered again.
+        held: The messages that the consumer holds. Maps each message number to the value that ``deliveries`` had when
+            the message arrived.
+        deliveries: The number of messages that the consumer has received.
     """
 
     __slots__ = (
@@ -113,7 +116,7 @@ class LeaderRequests:
     """Sends this node's queue requests to the leaders, matches the responses, and retries failures.
 
     Args:
-        life: A unique ID for this incarnation of the node.
+        life: A unique ID that changes whenever the node restarts.
         joined: Called as ``joined(consuming, node, answer)`` with the response to a consumer's registration, before the
             request's own callback.
     """
@@ -137,17 +140,17 @@ class LeaderRequests:
         self._orders: dict[tuple[str, str], PutOrder] = {}
         self._serial = 0
         self._settled_s = 0.0
-        """Until this time, puts to a queue are first sent one at a time instead of being pipelined.
+        """The end of the period after a leader change during which puts are not pipelined straight away.
 
-        A new leader might reject one put and accept the next, which would reorder them.
+        During that period, the first put to a queue must be answered before further puts are sent. Otherwise a new
+        leader might reject one put and accept the next, which would reorder them.
         """
 
     def __len__(self) -> int:
         return self._open
 
     def moved(self, consuming: RemoteConsumer) -> None:
-        """Retry a consumer's pending requests. The node that received them lost leadership and may have dropped them.
-        """
+        """Retry a consumer's pending requests, which their receiver may have dropped when it lost leadership."""
         for number, asked in list(self._asked.items()):
             if asked.consuming is consuming and not asked.ask.anew:
                 self._deposed(number)
@@ -168,8 +171,8 @@ class LeaderRequests:
     ) -> None:
         """Send a request to the leader. ``answered`` receives the reply or error, with an internal ``seq``.
 
-        Raises ``Full`` if too many requests are pending. Consumer registrations are exempt, since each consumer has at
-        most one.
+        Raises ``Full`` if too many requests are pending. This limit does not apply to the registration of a consumer,
+        since each consumer has at most one registration pending.
         """
         limits, size = self._hub.config.queue_limits, len(message.body)
         if not ask.anew and self._open >= limits.pending_max:
