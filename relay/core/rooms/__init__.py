@@ -7,8 +7,8 @@
             ── inputs, away, back, MemberCall, LeaveRequest ───────────────▶          └▶ snapshots
             ◀─ state snapshots, events, left; a heartbeat every second ─────
 
-``transport`` carries the ``messages``, even within one node. A gateway learns a room's location from the messages it
-receives, and a room finds a session by its ID. Rooms and sessions can therefore migrate without notifying each other.
-``manager`` assembles the components, ``room_types`` validates the application's classes, and ``migration`` serializes
-rooms.
+The module ``messages`` defines these messages, and ``transport`` carries them, even within one node. A gateway learns a
+room's location from the messages it receives, and a room finds a session by its ID. Rooms and sessions can therefore
+migrate without notifying each other. ``manager`` assembles the components, ``room_types`` validates the application's
+classes, and ``migration`` serializes rooms.
 """

@@ -1,4 +1,7 @@
-"""Connects this node's sessions to game rooms on any node, and provides the ``$room.*`` procedures."""
+"""Connects this node's sessions to game rooms on any node, and provides the ``$room.*`` procedures.
+
+A *seat* is a member's place in a room. The room keeps it reserved for a while if the member disconnects.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +35,12 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.rooms")
 
 MATCH_TURNS: Final = 3
-"""The timeout for a join, in multiples of ``nodes_timeout_s``. The matchmaker itself makes two remote requests."""
+"""The timeout for a join, in multiples of ``nodes_timeout_s``.
+
+It allows for the request to the matchmaker, and for the two requests that the matchmaker sends to other nodes.
+"""
 AROUND_BYTES: Final = 240
-"""Frame overhead besides the body: the push's name, and the room name as its conflation key."""
+"""The bytes that a frame needs in addition to its body, for the message name and the room name."""
 AROUND_PIECE_BYTES: Final = 48
 PIECE_BYTES_MIN: Final = 100
 
@@ -43,14 +49,19 @@ _input: Final = msgspec.json.Decoder(Input).decode
 
 @attrs.define
 class RoomLocation:
-    """Where a room runs: the node that last sent a message for it. ``silent`` is the number of seconds since then."""
+    """The last known location of a room.
+
+    Attributes:
+        node: The node that sent the room's most recent message.
+        silent: The number of seconds since that message.
+    """
 
     node: int
     silent: int = 0
 
 
 class RoomGateway:
-    """Tracks which rooms each local session is in, and relays messages between them.
+    """Tracks which rooms each local session is in, and relays messages between sessions and rooms.
 
     It is registered as a plugin, to be notified when sessions disconnect, resume and end.
     """
@@ -63,7 +74,10 @@ class RoomGateway:
         self._channels = channels
         self._nodes = nodes
         self._barred: WeakKeyDictionary[Session, set[str]] = WeakKeyDictionary()
-        """For each session, the rooms that it was removed from for lack of permission. They may still hold its seat."""
+        """For each session, the rooms from which it was removed because it lost its permission.
+
+        Those rooms may still be reserving a seat for the session, and may still send it messages.
+        """
         hub.rechecks.append(self._recheck)
 
     def _recheck(self, session: Session, before: Identity) -> None:
@@ -227,7 +241,8 @@ class RoomProcedures:
             msgspec.msgpack.encode(wish)
         except OverflowError:
             raise errors.BadBody("integers in properties and info must fit in 64 bits") from None
-        # Other nodes continue with a cancelled join, so it must count against the limit here until it completes.
+        # If the caller cancels, the other nodes still complete the join. It must therefore count against the limit
+        # until it has finished.
         seat: Deferred[Seat] = Deferred()
 
         def over(result: Seat | Failure) -> None:
@@ -269,7 +284,7 @@ class RoomProcedures:
 
     @app.pull
     async def leave(self, ctx: app.Context, room: Name, member: Name) -> None:
-        """Leave a room. Does nothing if the session does not hold that seat."""
+        """Leave a room. This does nothing unless ``member`` is the session's member ID in that room."""
         session = ctx.session
         place = self._gateway.places.get(session, {}).get(room)
         if place is not None:

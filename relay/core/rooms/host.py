@@ -1,4 +1,4 @@
-"""Hosts the game rooms that run on this node, and migrates them when the node drains.
+"""Hosts the game rooms that run on this node, and migrates them to other nodes when this node is drained.
 
     running ──drain──▶ stopped ── PrepareMigration ─▶ restored on the new node ── CommitMigration ─▶ running there
                           │ requests wait                                        requests here are forwarded
@@ -74,7 +74,8 @@ class RoomHost:
     def told(self, realm: str, room: str, session: str, message: Message) -> None:
         """Pass a session's input or connection state to its room.
 
-        While the room is migrating, the message is dropped. The same information is sent again later.
+        While the room is migrating, the message is dropped. No harm is done, because inputs and connection states are
+        sent repeatedly.
         """
         runner = self.runners.get((realm, room))
         occupant = None if runner is None else runner.occupants.get(session)
@@ -153,7 +154,8 @@ class RoomHost:
     async def move_all(self) -> None:
         """Migrate the rooms one at a time, for as long as this node is draining and other nodes accept them.
 
-        Node loads are queried once per room class, so that an unresponsive node does not delay every room.
+        The other nodes are asked for their load once per room class, rather than once per room. Otherwise an
+        unresponsive node would delay the migration of every room.
         """
         loads: dict[str, dict[int, int]] = {}
         for key, runner in list(self.runners.items()):
@@ -204,7 +206,8 @@ class RoomHost:
     async def _offer(self, runner: RoomRunner, others: dict[int, int]) -> int:
         """Offer a room to the least loaded nodes in turn, and return the one that accepts. Raises ``RelayError``.
 
-        ``others`` maps nodes to their loads. It is updated, and unavailable nodes are removed from it.
+        ``others`` maps nodes to their numbers of rooms. This method increments the entry of the node that accepts, and
+        removes the entries of unavailable nodes.
         """
         arrive, most = migration.packed(runner), self._environment.hub.config.rooms.move_bytes_max
         if len(runner.call("save", function=lambda: msgspec.msgpack.encode(arrive))) > most:

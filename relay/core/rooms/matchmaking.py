@@ -1,8 +1,8 @@
 """Matchmaking: chooses a room for a session, and the node on which to create a new room.
 
 All join requests for one room class go to one node, which handles them one at a time. Simultaneous players therefore
-fill the same room, and no name is used twice. The matchmaking node is stateless: it queries all nodes for each request,
-so any other node can replace it. During a network partition, both sides may create a room with the same name.
+fill the same room, and no room name is used twice. The matchmaking node is stateless: it queries all nodes for each
+request, so any other node can replace it. During a network partition, both sides may create a room with the same name.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ TRIED_MAX: Final = 3
 async def survey(nodes: RoomTransport, realm: str, find: FindRequest, require_all: bool) -> dict[int, FindResponse]:
     """Send ``find`` to all nodes, and return their responses by node.
 
-    With ``require_all``, a timeout from a connected node is an error, because that node may have the room.
+    Nodes that do not respond are normally left out. If ``require_all`` is true, a connected node that times out causes
+    an error instead, because it may be running the requested room.
     """
     asked = {node: Deferred.fromCoroutine(nodes.ask(node, realm, find, FindResponse)) for node in nodes.all()}
     found = {}
@@ -51,7 +52,7 @@ def emptiest(found: dict[int, FindResponse]) -> list[int]:
 
 
 class Matchmaker:
-    """Serializes join requests and assigns them to rooms. ``word(size)`` returns ``size`` random bytes as text."""
+    """Assigns sessions to rooms, one request at a time. ``word(size)`` returns ``size`` random bytes as text."""
 
     def __init__(self, hub: Hub, nodes: RoomTransport, word: Callable[[int], str]) -> None:
         self._hub = hub

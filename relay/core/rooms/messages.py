@@ -12,7 +12,7 @@ AWAY: Final = "away"
 BACK: Final = "back"
 """Sent to a room when a member's session disconnects (``AWAY``) or reconnects (``BACK``)."""
 AGAIN: Final = "again"
-"""The redundant second copy of a state snapshot. It is sent to the gateway on the session's node."""
+"""A second copy of a state snapshot, in case the first is lost. It is sent to the gateway on the session's node."""
 BEAT: Final = "beat"
 BEAT_AWAY: Final = "beat.away"
 """Heartbeats to a gateway, showing whether the room considers the session connected or disconnected."""
@@ -31,7 +31,10 @@ class MatchRequest(RoomRequest, frozen=True, tag="Match"):
 
 
 class FindRequest(RoomRequest, frozen=True, tag="Find"):
-    """Asks a node for its matching rooms. ``session`` is "" for a listing. The response is a ``FindResponse``."""
+    """Asks a node which of its rooms match the criteria in ``wish``. The response is a ``FindResponse``.
+
+    ``session`` is the ID of the session that wants to join, or "" if the rooms are only being listed.
+    """
 
     wish: JoinCriteria
     session: str = ""
@@ -40,7 +43,7 @@ class FindRequest(RoomRequest, frozen=True, tag="Find"):
 class FindResponse(msgspec.Struct, frozen=True):
     """A node's matching rooms, fullest first.
 
-    ``load`` is the node's total number of rooms, or None if it accepts no more of this class.
+    ``load`` is the node's total number of rooms, or None if the node cannot host another room of this class.
     """
 
     rooms: list[RoomListing]
@@ -48,7 +51,7 @@ class FindResponse(msgspec.Struct, frozen=True):
 
 
 class JoinRequest(RoomRequest, frozen=True, tag="Enter"):
-    """Seats a session in ``room``, creating the room first if ``new`` is set. The response is a ``Seat``."""
+    """Adds a session to ``room``, creating the room first if ``new`` is set. The response is a ``Seat``."""
 
     room: str
     match: MatchRequest
@@ -88,7 +91,7 @@ class MigratingMember(msgspec.Struct, frozen=True):
 class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):
     """Transfers a room to another node, where it waits for ``CommitMigration``.
 
-    ``saved`` is the JSON of the room's state and of the result of ``Room.save``.
+    ``saved`` contains the room's state and the result of ``Room.save``, encoded as JSON.
     """
 
     room: str

@@ -1,7 +1,8 @@
 """Runs one game room: its tick loop, its members and the calls into the application's ``Room``.
 
-Missed steps are skipped; ``now`` tells the room how much time has passed. An exception in the application's code is
-logged, and fails only that call.
+The runner calls ``Room.step`` at a fixed rate. If it falls behind, it skips the steps that it missed, and the ``now``
+argument tells the room how much time has passed. An exception in the application's code is logged, and fails only that
+call.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class RoomRunner:
         code: The access code of a private room, or "".
         occupants: The members, by session ID.
         stays: The reason why the last migration failed.
-        creator: The user (or, without one, the session) that created the room on this node.
+        creator: The user who created the room on this node, or the session ID if the creator had no user.
     """
 
     def __init__(
@@ -95,8 +96,8 @@ class RoomRunner:
 
         If ``function`` is given, it is called instead and reported under the method's name.
 
-        A ``RelayError`` from ``created``, ``admit`` or ``asked`` propagates. Any other exception is logged and raised
-        as ``InternalError``.
+        If the room's ``created``, ``admit`` or ``asked`` method raises a ``RelayError``, the error propagates. Any
+        other exception is logged and raised as ``InternalError``.
         """
         operations, label = self.environment.operations, f"{self.kind.made.__name__}.{method}"
         began = operations.now()
@@ -120,7 +121,11 @@ class RoomRunner:
     # --- members ----------------------------------------------------------------------------------------------------
 
     def enter(self, match: messages.MatchRequest) -> Seat:
-        """Admit a session as a new member, or give it back the seat that its key identifies. Raises ``RelayError``."""
+        """Add a session to the room, and return its seat. Raises ``RelayError``.
+
+        If the request contains the key of a reserved seat, the session takes over that seat. Otherwise it becomes a new
+        member.
+        """
         wish, room, made = match.wish, self.room, self.kind.made
         if match.session in self.occupants:
             raise errors.Conflict(f"this session is in {self.name} already")
@@ -250,7 +255,11 @@ class RoomRunner:
             self.room.input(occupant.member, value)
 
     def _send_snapshots(self, now: float) -> None:
-        """Send each member a snapshot. If ``view`` raises for one member, serve the others before re-raising."""
+        """Send each member a snapshot.
+
+        If the room's ``view`` method raises an exception for one member, the other members still get their snapshots.
+        The exception is then raised again.
+        """
         room, made, hub = self.room, self.kind.made, self.environment.hub
         watching = self.closing or not self.tick % math.ceil(made.rate / made.spectator_rate)
         snapshots = SnapshotEncoder(self.name, self.tick, now, not made.changes)
@@ -305,7 +314,10 @@ def repeat(runner: RoomRunner, snapshots: list[tuple[str, Message]]) -> None:
 
 
 def _may_lose(session: Session | None) -> bool:
-    """Return whether the session's transport may lose messages. For a remote session (None), assume that it may."""
+    """Return whether the session's transport may lose messages.
+
+    ``session`` is None if it is on another node. Its transport is then assumed to be unreliable.
+    """
     return session is None or (session.peer is not None and bool(session.peer.apart & kinds.UNRELIABLE))
 
 

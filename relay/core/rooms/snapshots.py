@@ -1,7 +1,8 @@
 """Delta-encodes the state snapshots that a room's members receive after each step.
 
-Each snapshot contains the changes since the latest one that the client has acknowledged. Snapshots may therefore be
-lost, replaced or reordered without any retransmission. A client that has acknowledged none receives the full state.
+Each snapshot contains the changes since the latest snapshot that the client has acknowledged. Snapshots may therefore
+be lost, replaced or reordered without any retransmission. A client that has not acknowledged any snapshot receives the
+full state.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ class MemberState:
     """The runner's record of one member: its session, its input and the snapshots sent to it.
 
     Attributes:
-        seq: The sequence number of its latest input, which is in ``value``.
+        seq: The sequence number of the member's latest input. The input itself is in ``value``.
         taken: The sequence number of the last input passed to the room.
-        since: When it disconnected.
-        base: The tick of the latest snapshot that it acknowledged.
+        since: When the member disconnected.
+        base: The tick of the latest snapshot that the member's client has acknowledged.
     """
 
     __slots__ = ("base", "key", "member", "news", "sent", "seq", "session", "since", "taken", "told", "value")
@@ -42,9 +43,9 @@ class MemberState:
         self.sent: dict[int, State] = {}
         """The acknowledged snapshot and all later ones, by tick."""
         self.told: tuple[int, State] | None = None
-        """The input sequence number (``taken``) and the state in the latest snapshot.
+        """The value of ``taken`` and the room state that were sent in the latest snapshot.
 
-        ``news`` is the tick at which either of them last changed.
+        ``news`` is the tick at which either of the two last changed.
         """
         self.news = 0
 

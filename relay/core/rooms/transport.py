@@ -1,7 +1,7 @@
 """Carries room messages between components, on this node or across nodes.
 
-A node is identified by its node bit: a bitmask in which only that node's bit is set, as in ``IRemoteNodes``. 0 means
-this node.
+A node is identified by its node bit: a bitmask in which only that node's bit is set, as in ``IRemoteNodes``. A value of
+0 means this node.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class RoomComponents(Protocol):
 
 
 class RoomTransport:
-    """Sends room notifications and requests to other nodes. Those for this node become direct calls."""
+    """Sends room notifications and requests to other nodes. If the destination is this node, it makes a direct call."""
 
     def __init__(self, hub: Hub, parts: RoomComponents) -> None:
         self._hub = hub
