@@ -45,10 +45,10 @@ Identify = Callable[[Hello, IPeer], Identity | Awaitable[Identity]]
 GOODBYES_PER_S: Final = 500
 """The number of clients that a stopping node disconnects per second, unless ``timing.drain_s`` is set.
 
-The limit gives other nodes time to absorb the clients.
+The limit prevents all the clients from reconnecting to the other nodes at once.
 """
 GOODBYES_S_MAX: Final = 3.0
-"""The default time limit for those disconnects. It keeps shutdown within a container's 10-second grace period."""
+"""The default time limit for disconnecting all clients. It fits in a container's 10-second shutdown grace period."""
 
 
 @implementer(IAdmission)
@@ -126,7 +126,10 @@ class ConnectionAdmission:
             self._run_accept_hook(connection, self.hub.hooks.accept)
 
     def _run_accept_hook(self, connection: Connection, accept: Callable[[IPeer], Awaitable[None] | None]) -> None:
-        """Run the ``accept`` hook, which rejects the peer by raising. Reading is paused until it finishes."""
+        """Run the ``accept`` hook, which can reject the peer by raising an exception.
+
+        Reading from the connection is paused until the hook finishes.
+        """
         try:
             result = accept(connection.peer)
         except errors.RelayError as error:
@@ -267,7 +270,10 @@ class ConnectionAdmission:
         connection.close(kinds.DRAIN, text, int(after_s * 1000), to)
 
     def drain(self) -> Deferred[None]:
-        """Stop admitting connections and close the open ones gradually. Fires when all are gone, or on timeout."""
+        """Stop admitting connections and close the open ones gradually.
+
+        The result fires when all connections have closed, or when the timeout expires.
+        """
         self._stopping = True
         self.draining.cancel()
         done: Deferred[None] = Deferred()
@@ -285,8 +291,9 @@ class ConnectionAdmission:
     def _disconnect_all(self) -> float:
         """Start disconnecting clients one by one, and return the maximum time that it will take.
 
-        If sessions migrate to other nodes, clients reconnect immediately. Clients are then disconnected only as fast as
-        those nodes take over the sessions, so that no client times out waiting for its session.
+        If the sessions can migrate to other nodes, the clients are asked to reconnect immediately. In that case they
+        are disconnected only as fast as the other nodes can take over their sessions. Otherwise a client could time out
+        while waiting for its session to arrive.
         """
         clock, moves, timing = self.hub.clock, self.hub.migrations, self.hub.config.timing
         if moves is not None and not (timing.handover_s and moves.has_heirs()):

@@ -3,8 +3,10 @@
     waiting ──hello──▶ checking ──identity──▶ open ──close / lost──▶ closed
        │ timeout           │ rejected           (any state can close: timeout, protocol error, limits, goodbye)
 
-The handshake timeout covers ``waiting`` and ``checking``, and heartbeats cover ``open``. Both use a single entry on the
-hub's timer wheel. During ``checking``, reading is paused and frames already received are buffered.
+The hello is the client's handshake request, and the welcome is the server's response. In the states ``waiting`` and
+``checking``, the handshake timeout applies. In the state ``open``, heartbeats detect a dead connection. One entry on
+the hub's timer wheel serves both purposes. During ``checking``, reading is paused and frames already received are
+buffered.
 """
 
 from __future__ import annotations
@@ -51,17 +53,23 @@ Reading is paused once the hello arrives, so these frames can only come from the
 """
 
 RECEIVED_MAX: Final = 2**63
-"""The highest number of sent frames that a client may report. The server could not echo a larger number."""
+"""The highest count of sent frames that a client may report.
+
+The server sends the count back, so it must be encodable.
+"""
 
 CLIENT_CHARACTERS_MAX: Final = 100
-"""The length to which client names are truncated. They are interned, since thousands of clients share one."""
+"""The length to which client names are truncated.
+
+The names are interned, since thousands of clients may send the same name.
+"""
 
 HELLO_EXPECTED: Final = 'a hello is expected first: {"kind":"hello"} in the JSON form'
 TOO_FAST: Final = "the client sends far more than its rate allows (limits.frames_per_s_max, limits.bytes_per_s_max)"
 
 PERIODS_TO_PING: Final = 2
 PERIODS_TO_CLOSE: Final = 5
-"""The number of silent timer periods after which a connection is closed.
+"""The number of timer periods without any input after which a connection is closed.
 
 A period is half a heartbeat interval. A silent client is pinged after one interval, and disconnected after 2.5
 intervals.
@@ -92,7 +100,7 @@ class Connection(TimerEntry):
         self.client = ""
         """The client's self-reported name and version."""
         self.idle_s = 0.0
-        """How long the client has sent only heartbeats, accurate to half a heartbeat interval."""
+        """How long the client has been sending nothing but heartbeats, accurate to half a heartbeat interval."""
         self._counted = 0
         self._pace: ConnectionRateLimiter | None = None
         self._waiting: Deferred[None] | None = None
@@ -164,7 +172,7 @@ class Connection(TimerEntry):
 
         Args:
             after_ms: The period within which the client should reconnect.
-            to: The address that it should prefer.
+            to: The address to which the client should preferably reconnect.
         """
         if self.state == CLOSED:
             return
@@ -330,9 +338,9 @@ class Connection(TimerEntry):
         """Start the authenticated client's session, coordinating with other nodes first if necessary.
 
         Args:
-            expected: Whether the other nodes have already been notified of the user.
-            error: Their objection, if any.
-            fetched: Whether any session to be continued has already been migrated to this node.
+            expected: Whether the other nodes have already been told that this user is logging in.
+            error: The error with which another node objected to the login, or None.
+            fetched: Whether this node has already tried to fetch the client's earlier session from another node.
         """
         if self._gate.draining.turns_away(self, identity):
             return
@@ -431,7 +439,7 @@ class Connection(TimerEntry):
 class LossyConnection(Connection):
     """A connection whose transport can also send frames out of band, outside the ordered stream.
 
-    Those frames may be lost, so neither side counts them.
+    Those frames may be lost, so neither side includes them in the frame counts used for resuming a session.
     """
 
     __slots__ = ()

@@ -37,7 +37,7 @@ class GradualDisconnect:
     """Disconnects a set of connections at an even rate over ``over_s`` seconds.
 
     Args:
-        leave: Disconnects one connection. It also receives the seconds left in the period.
+        leave: Disconnects one connection. It is called with the connection and the number of seconds left.
 
     Attributes:
         asked: The number of connections disconnected so far.
@@ -109,14 +109,17 @@ class Drain:
         self.spared: set[Connection] = set()
         """The operator connections, which the drain leaves open.
 
-        This includes connections that claim to be an operator's and have not been authenticated yet.
+        This includes connections that have requested the ``operate`` feature but are not authenticated yet.
         """
         self.on = False
         self.total = 0
         self.began_at = self.ends_at = 0.0
 
     def start(self, over_s: float, to: str = "") -> None:
-        """Start draining over ``over_s`` seconds, or reschedule a running drain. ``to`` is the address to suggest."""
+        """Start draining over ``over_s`` seconds, or reschedule a running drain.
+
+        Clients are asked to reconnect to the address ``to``, if one is given.
+        """
         gate = self._admission
         remaining = self._remaining()
         now = gate.hub.wall()
@@ -160,7 +163,11 @@ class Drain:
             raise Unavailable(ELSEWHERE)
 
     def turns_away(self, connection: Connection, identity: Identity) -> bool:
-        """Verify an authenticated client's claim to be an operator. Return True if the client was rejected."""
+        """Check that a client which requested the ``operate`` feature really has admin access.
+
+        If it does not, it is treated as an ordinary client, and is rejected during a drain. Return True if it was
+        rejected.
+        """
         if connection not in self.spared:
             return False
         guards = map(self._admission.hub.guards.get, OPERATOR_NAMESPACES)

@@ -1,9 +1,14 @@
-"""Delivers to an adopted session the durable publications that it missed while no node was serving it.
+"""Delivers the publications that a persistent session missed while its node was down.
+
+When a node fails, another node *adopts* its persistent sessions by restoring them from the cluster's store. Anything
+published between the failure and the adoption is missing from such a session. This module reads that *gap* from the
+history of each durable channel, starting after the last offset that the session received:
 
     adopted ─▶ subscribed again ─▶ for each channel: read after its position ─▶ add the live events ─▶ resumable
 
-The session counts as migrating until the fill is complete, so its client waits and then gets everything in order.
-Live events of a channel are buffered until the history has been read up to them.
+New publications (*live events*) keep arriving meanwhile. They are buffered until the history has been read up to them.
+The session counts as migrating until all gaps are filled. Its client therefore has to wait, and then receives
+everything in order.
 """
 
 from __future__ import annotations
@@ -37,10 +42,10 @@ GIVE_UP_S: Final = 30.0
 
 
 class _Gap:
-    """The progress in one channel.
+    """The progress of filling the gap in one channel.
 
     Attributes:
-        offset: The last offset that the session has, or None if only ``since_ms`` is known.
+        offset: The last offset that the session has received. If None, reading starts at the time ``since_ms``.
         live: The live events that have not been added to the session.
         newest: The most recent live event, even if ``live`` has overflowed.
     """
@@ -57,7 +62,10 @@ class _Gap:
 
 
 class GapFill:
-    """Fills the gaps of one session. Implements ``MigrationBuffer``. ``done`` is called if there were any."""
+    """Fills the gaps in one session's channels. Implements ``MigrationBuffer``.
+
+    ``done`` is called when all gaps are filled. It is not called if there were no gaps.
+    """
 
     def __init__(
         self, session: Session, positions: ChannelPositions, histories: HistoryManager, done: Callable[[], object]
@@ -88,7 +96,10 @@ class GapFill:
     # --- MigrationBuffer ------------------------------------------------------------------------------------------
 
     def sends(self, message: Message) -> bool:
-        """Treat an event like a live one. The session buffers other messages as usual."""
+        """Handle a message sent only to this session. An event is buffered like any live event.
+
+        Other messages are left to the session, which buffers them as usual.
+        """
         return message.kind == kinds.EVENT and bool(self.misses(message))
 
     def closes(self, reason: int, text: str) -> bool:
@@ -96,7 +107,7 @@ class GapFill:
         return False
 
     def misses(self, message: Message) -> bool | None:
-        """Buffer a live event of a channel whose gap is still open."""
+        """Buffer a live event if the gap in its channel has not been filled yet."""
         gap = self._gaps.get(message.name)
         if gap is None or not message.get(kinds.OFFSET) or message.get(kinds.GROUP) is not None:
             return None
@@ -157,8 +168,9 @@ class GapFill:
                 gap.epoch, offset = event.get(kinds.EPOCH), offset + 1
                 self._add(event)
         gap.offset = offset
-        # A page can be ahead of the live events, which would then repeat it. That is ruled out once they have reached
-        # the same offset, or once a later read, which waits for them, finds nothing new.
+        # The history can be ahead of the live events. If the gap were closed too early, live delivery would repeat
+        # events from this page. It is safe to close once the live events have reached the same offset, or once a later
+        # read finds nothing new, because a read waits for the live events.
         newest = 0 if gap.newest is None else gap.newest.get(kinds.OFFSET)
         if newest == offset or (not page.publications and newest < offset):
             self._close(gap)
@@ -196,7 +208,10 @@ class GapFill:
         return gap.live.popleft()
 
     def _add(self, event: Message) -> None:
-        """Add an event to the session, unless a disconnected session would not have received it."""
+        """Add an event to the session's resume buffer.
+
+        Unreliable events are skipped, as are the session's own publications if it asked for no echo.
+        """
         session = self._session
         if event.flags & kinds.UNRELIABLE or (event.flags & kinds.NO_ECHO and is_from(event, session)):
             return

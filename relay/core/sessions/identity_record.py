@@ -1,4 +1,4 @@
-"""The serialized form of an identity, which stored and migrating sessions carry."""
+"""The serialized form of an identity, used when a session is stored or migrates to another node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FIELDS: Final = tuple(each.name for each in attrs.fields(Identity))
 
 
 class IdentityRecord(msgspec.Struct, frozen=True):
-    """A serializable ``Identity``: its permit, and all its other fields by name."""
+    """A serializable ``Identity``: its permission patterns, and a dictionary of all its other fields."""
 
     permit: Permit
     said: dict[str, Any]

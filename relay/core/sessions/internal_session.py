@@ -3,8 +3,8 @@
     HTTP, gRPC, in-process code ──▶ InternalSession.ask(handle, message) ──▶ channels, rpc, queues ──▶ the reply
 
 All callers thus share one implementation of publish, push and call, with the same permissions, histories and replies.
-An internal session is not registered or counted, receives only its own reply, and sends without a session ID. As with
-``INode``, the hooks that inspect client messages are not run.
+An internal session does not appear in the node's session tables or counts. It receives only the replies to its own
+requests, and its messages carry no session ID. As with ``INode``, the hooks that inspect client messages are not run.
 """
 
 from __future__ import annotations
@@ -88,7 +88,10 @@ class InternalSession(Session):
         return answer
 
     def act_for(self, identity: Identity | None) -> None:
-        """Prepare the session for reuse by ``identity``, which must be in the same realm. None keeps the identity."""
+        """Prepare the session for reuse by ``identity``, which must be in the same realm.
+
+        If ``identity`` is None, the session keeps its current identity.
+        """
         if identity is not None:
             self.identity = identity
         if not self.realm.sessions:

@@ -58,7 +58,7 @@ class SessionManager:
 
     Args:
         node: The node name sent in the welcome.
-        prefix: The prefix of all session IDs, which identifies the node and this run of it.
+        prefix: The prefix of all session IDs, which identifies the node and changes when it restarts.
     """
 
     def __init__(self, hub: Hub, router: Router, node: str, prefix: str, random_bytes: Callable[[int], bytes]) -> None:
@@ -158,7 +158,8 @@ class SessionManager:
     def server_subscriptions(self, session: Session) -> dict[str, str]:
         """Return the channels that the server subscribes a session to, and the session's role in each.
 
-        They come from its identity, the channel rules and its user's subscriptions.
+        The channels come from the session's identity, from the channel rules, and from the subscriptions made for the
+        session's user.
         """
         wanted = dict.fromkeys(session.identity.subscriptions, "")
         for rule in self._hub.config.channels:
@@ -197,8 +198,8 @@ class SessionManager:
     def resumable(self, wanted: Resume, peer: IPeer) -> Session | None:
         """Return the session that the resume request ``wanted`` may resume, or None.
 
-        If the secret is right but frames that the client needs have been dropped, the session is closed. Left open, its
-        registrations and subscriptions would conflict with those of the client's new session.
+        If the secret is right but frames that the client needs have been dropped, the session is closed. If it stayed
+        open, its registrations and subscriptions would conflict with those of the client's new session.
         """
         session = self._hub.sessions.get(wanted.session)
         if session is None or not session.secret_hash or session.moving is not None:
@@ -241,8 +242,7 @@ class SessionManager:
             self._hub.hooks.session_resumed(session)
 
     def loosen(self, session: Session) -> None:
-        """Release a session from its old connection or its resume timer, so that it can continue on a new connection.
-        """
+        """Prepare a session for a new connection, by closing its old connection or cancelling its resume timer."""
         old = self.connections.pop(session, None)
         if old is not None:
             # The old connection is presumably dead but has not timed out yet.
@@ -270,7 +270,8 @@ class SessionManager:
         """Detach a session from its connection and start its resume window, or end it if it is not resumable.
 
         Args:
-            awaited: Whether the client was asked to reconnect immediately. If so, its pending calls wait for it.
+            awaited: Whether the client was asked to reconnect immediately. If so, calls to the session wait for the
+                client to return instead of failing at once.
         """
         hub = self._hub
         self.wills.lost(session, peer)
@@ -311,7 +312,10 @@ class SessionManager:
         self, identity: Identity, device: str, memory: SessionState | None, sent: int, waiting: deque[Message],
         left_s: float,
     ) -> Session:  # fmt: skip
-        """Recreate a session from an earlier run or a failed node. It waits ``left_s`` seconds for its client."""
+        """Recreate a session that was stored before a restart, or by a node that has failed.
+
+        The session ends unless its client reconnects within ``left_s`` seconds.
+        """
         hub = self._hub
         realm = realm_of(hub, identity.realm)
         self._count += 1
@@ -529,7 +533,10 @@ def _continued_session(realm: Realm, identity: Identity, device: str, peer: IPee
 
 
 def can_resume(session: Session, received: int) -> bool:
-    """Return whether the resume buffer holds every frame that the client missed. ``received`` is how many it has."""
+    """Return whether the resume buffer holds every frame that the client missed.
+
+    ``received`` is the number of frames that the client has received.
+    """
     return session.unacked is not None and session.sent - len(session.unacked) <= received <= session.sent
 
 

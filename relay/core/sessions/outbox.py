@@ -9,11 +9,15 @@
                 ▼
              frames
 
+A *slow consumer* is a client that reads more slowly than the server sends. The slow-consumer policy decides whether to
+drop frames or to disconnect it. A *skip frame* tells the client how many frames were dropped.
+
 Invariants:
 
 - Frames leave in the order of ``send``.
 
-- A frame is either written once or, if its policy allows, dropped and counted in a skip frame sent in its place.
+- Each frame is either written exactly once or dropped. A frame is dropped only if its policy allows that, and a skip
+  frame is sent in its place.
 
 - ``queued_bytes`` is the total size of ``frames`` and ``held``.
 
@@ -38,7 +42,10 @@ from relay.wire.kinds import UNRELIABLE
 JOIN_BYTES_MAX: Final = 65_536
 """Above this size, frames are flushed immediately. The transport writes this much in one system call."""
 ALIGNED_BYTES_MAX: Final = 4096
-"""The most that ``AlignedOutbox`` joins. This is the read buffer of Go's WebSocket client, and fits in a TLS record."""
+"""The maximum number of bytes that ``AlignedOutbox`` joins into one write.
+
+This is the size of the read buffer in Go's WebSocket client, and it fits in one TLS record.
+"""
 
 # Policies per frame, in the ``flags`` of ``send``.
 BY_LISTENER: Final = 0
@@ -54,23 +61,28 @@ DROPPABLE: Final = 0x20
 POLICIES: Final = {"disconnect": DISCONNECT, "drop_oldest": DROP_OLDEST, "latest": LATEST}
 
 AHEAD: Final = PACED
-"""Marks data that its sender paces (``relay.core.sessions.pacing``), which is exempt from the slow-consumer limit."""
+"""Marks a frame that does not count towards the slow-consumer limit.
+
+The sender of such a frame waits for the client to keep up (see ``relay.core.sessions.pacing``).
+"""
 
 EACH: Final = 0x100
-"""Marks an event from a history, which is conflated only under the ``latest`` policy."""
+"""Marks an event from a history. A newer event with the same key replaces it only under the ``latest`` policy."""
 
 LOOSE_SHIFT: Final = 7
 LOOSE: Final = UNRELIABLE << LOOSE_SHIFT
-"""Marks an unreliable message, which is dropped rather than causing a slow consumer to be disconnected."""
+"""Marks an unreliable message. It is dropped even if the policy is to disconnect slow consumers."""
 
 UNTIL_SHIFT: Final = 16
-"""The bits from this position up hold the frame's expiry in milliseconds on the flusher's clock, or 0 for none.
+"""The bit position at which a frame's expiry time is stored in its flags.
 
-The expiry shares a number with the flags because an extra argument would slow down every delivery.
+The time is in milliseconds on the flusher's clock. A value of 0 means that the frame never expires.
+
+The expiry is packed into the flags because an extra argument would slow down every delivery.
 """
 
 SKIPS_MIN: Final = 64
-"""The minimum number of skip entries worth merging."""
+"""Adjacent entries for dropped frames are merged only once there are more than this many."""
 SKIP: Final = 0x40
 """Internal flag for an entry that represents ``count`` dropped frames. Its ``key`` is None."""
 
@@ -322,8 +334,8 @@ class Outbox:
     def _drop(self, newest: _Held) -> None:
         """Drop the oldest droppable frames, and overflow if that does not free enough space.
 
-        If ``newest`` alone is larger than the queue limit, it is not counted: one such event or push may wait in
-        addition to the other frames.
+        One event or push that is larger than the whole queue limit may wait in addition to the other frames. If
+        ``newest`` is such a frame, it does not count towards the limit.
 
         Frames are dropped until the queue is at most 7/8 full, so that a consistently slow peer causes only occasional
         scans. If too few frames can be dropped to reach that level, the outbox overflows.
@@ -424,7 +436,7 @@ class AlignedOutbox(Outbox):
 
 
 class BufferedPeer:
-    """Base class for peers (``IPeer``) that send through an outbox. The C fast path reads its slots.
+    """Base class for peers (``IPeer``) that send through an outbox. The C fast path reads its attributes.
 
     While ``outbox`` is not paused, ``send`` accepts several concatenated frames, except on third-party protocols.
     ``ended`` is "" until the peer is closed.

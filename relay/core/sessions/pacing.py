@@ -1,9 +1,10 @@
 """Makes large output wait until the client has capacity for it.
 
-A sender that can produce much more than the client asked for in one frame (a presence list, the messages of a queue)
-waits for ``has_capacity`` and then sends with ``ahead=True``. Such output is exempt from the slow-consumer limit, so
-the server's own burst never disconnects a client that is reading. Histories and last values wait in the same way,
-through ``relay.core.channels.recovery.RecoveryLimiter``.
+One small request can produce a large amount of output, such as a presence list or the messages of a queue. If the
+server sent it all at once, even a healthy client could be disconnected as a slow consumer. Code that produces such
+output therefore waits until ``has_capacity`` is true, and then sends with ``ahead=True``. Frames that are sent in this
+way do not count towards the slow-consumer limit. Histories and last values wait in the same way, through
+``relay.core.channels.recovery.RecoveryLimiter``.
 """
 
 from __future__ import annotations
@@ -20,13 +21,16 @@ if TYPE_CHECKING:
 
 POLL_S_MIN: Final = 0.002
 POLL_S_MAX: Final = 0.128
-"""The interval at which a waiting sender checks the client's backlog doubles from the minimum to the maximum."""
+"""The longest interval between checks of a client's backlog. The interval starts at ``POLL_S_MIN`` and doubles."""
 
 
 def has_capacity(session: Session, free: int = 0) -> bool:
-    """Return whether the session's backlog is no larger than one page or ``free`` bytes, whichever is more.
+    """Return whether the session's unsent output is small enough for more to be added.
 
-    The backlog of a disconnected persistent session is its resume buffer, which would drop messages if it overflowed.
+    The limit is ``history.page_bytes_max`` or ``free`` bytes, whichever is larger.
+
+    For a disconnected persistent session, the resume buffer counts as unsent output, because it would drop messages if
+    it overflowed.
     """
     limit = max(free, session.hub.config.history.page_bytes_max)
     if session.peer is not None:

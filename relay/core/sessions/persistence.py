@@ -5,11 +5,13 @@
     during the write:             output to those sessions, and replies to publishers, are held back
     after the write:              the output is released
 
-Anything that a client has received is therefore already on disk. After a crash nothing is lost or started twice,
-because a client that got no reply retries.
+Anything that a client has received is therefore already on disk. After a crash, no delivery that a client has seen is
+started again as a new message. Nothing is lost either, because a publisher whose message was not stored has received no
+reply, and retries.
 
-If the write fails, the output is released anyway and the session continues in memory, unless another node could adopt
-its outdated copy (``ReplicatedSessions.stored``).
+If the write fails, the output is released anyway and the session continues in memory. The exception is a cluster in
+which another node could restore the session from the outdated stored copy. The client is then disconnected (see
+``ReplicatedSessions.stored``).
 
 A session is persisted only if its protocol state can be stored (``relay.dialects.base.PersistentSessionState``), and if
 it would be kept for at least ``stored_sessions.away_s_min`` seconds after its client disconnects.
@@ -56,7 +58,10 @@ log = Logger(namespace="relay.core.stored_sessions")
 FOREVER_S: Final = 366 * 24 * 3600
 """The expiry interval stored for sessions that never expire."""
 CORE: Final = "core"
-"""The key of the core's part of a stored session. The other parts belong to the protocol adapter."""
+"""The name of the part of a stored session that holds ``PersistedState``.
+
+A session is stored as several named parts. The others hold the protocol adapter's state and the channel positions.
+"""
 FILLER: Final = Message(kinds.REPLY)
 """A placeholder for a frame that was not stored. No protocol adapter sends anything for it."""
 
@@ -66,7 +71,7 @@ class PersistedState(msgspec.Struct, array_like=True):
 
     Attributes:
         away_s: How long the session waits for its client.
-        groups: Its shared subscriptions.
+        groups: The session's shared subscriptions.
         wills: The result of ``Wills.dump``, with the messages encoded as frames.
         credential: The identity's fields, as in ``IdentityRecord``. Older versions neither write nor read them.
         grants: The identity in each subscription token, by subscription.
@@ -119,7 +124,8 @@ class WriteBarrier:
     def release(self) -> None:
         """Write, in order, the buffered frames whose batch has been stored."""
         self._open = True
-        # The store has turned these frames into a burst. That must not count against a client that was keeping up.
+        # Waiting for the store has turned these frames into a burst. If the client was keeping up, the burst must not
+        # count towards the slow-consumer limit.
         ahead = 0 if self.line.outbox.paused else AHEAD
         try:
             while self._frames and self._frames[0][0] <= self._stored.done:
@@ -134,11 +140,13 @@ class PersistentSession:
     """Tracks the unsaved changes of one persistent session.
 
     Attributes:
-        written: The number of the last frame that is stored or does not need to be.
+        written: The number of the last frame that has been dealt with, either by storing it or by skipping it.
         away_s: How long the session waits for its client.
-        positions: Its positions in durable channels. They are needed, and tracked, only in a cluster.
-        adoptable: Whether the cluster may have a copy of it, which another node can adopt.
-        adopted: Whether this node took it over from a node that was unreachable.
+        positions: The last offset that the session received in each durable channel. It is None outside a cluster,
+            where the offsets are not needed.
+        adoptable: Whether the cluster may have stored a copy of the session. If this node fails, another node can adopt
+            the session by restoring that copy.
+        adopted: Whether this node adopted the session from a node that was unreachable.
     """
 
     __slots__ = (
@@ -197,7 +205,7 @@ class PersistentSession:
         self._owner.changed(self)
 
     def dump_positions(self) -> Mapping[str, bytes]:
-        """Serialize the session's positions in durable channels as named parts."""
+        """Serialize the session's positions in durable channels, as a mapping from part name to bytes."""
         if self.positions is None:
             return {}
         if self._names:
@@ -339,7 +347,10 @@ class SessionPersistence:
             session.stored.names_changed()
 
     def left_s(self, session: Session) -> float:
-        """Return how much longer ``session`` waits for its client, or would wait if it disconnected now."""
+        """Return how many more seconds ``session`` will wait for its client to reconnect.
+
+        If the client is connected, return how long the session would wait after a disconnect.
+        """
         stored = session.stored
         if stored is None:
             return self._hub.config.timing.resume_window_s
@@ -350,7 +361,7 @@ class SessionPersistence:
 
         Args:
             away_s: How long the session waits for its client.
-            parts: The state that came with it, including the result of ``PersistentSession.dump_positions``.
+            parts: The state that the old node sent, including the result of ``PersistentSession.dump_positions``.
         """
         if self._store is None or away_s < self._hub.config.stored_sessions.away_s_min:
             return
@@ -460,7 +471,7 @@ class SessionPersistence:
     # --- start-up -------------------------------------------------------------------------------------------------
 
     def load(self, store: ISessionStore, first: int = 0) -> None:
-        """Restore the sessions in ``store`` and use it from now on. New sessions are numbered after ``first``."""
+        """Restore the sessions in ``store`` and use it from now on. New sessions get numbers above ``first``."""
         self._store = store
         self._number = first
         for each in store.take():

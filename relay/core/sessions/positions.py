@@ -1,10 +1,11 @@
-"""Tracks a persistent session's offset in each durable channel.
+"""Tracks a persistent session's *position* in each durable channel: the last offset that it has received.
 
-The positions are stored in the same write as the session's messages, so they always describe exactly what the stored
-session has received. A node that adopts the session reads everything after them from the history (``gap_fill``).
+If the session's node fails, another node restores the session and reads everything after those positions from the
+history (see ``gap_fill``). The positions are stored in the same write as the session's messages, so they always
+describe exactly what the stored session has received.
 
-They are stored as optional parts of the session. A version that does not know these parts deletes them with its first
-change to the session, so a position is never out of date.
+A session is stored as several named *parts*, and the positions are optional parts. An older version of relay that does
+not know them deletes them when it first changes the session. A stored position is therefore never out of date.
 """
 
 from __future__ import annotations
@@ -23,15 +24,18 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 PART: Final = POSITIONS_PART
-"""The name of the part that holds the start times. The buckets are stored as ``positions.0`` and so on."""
+"""The name of the part that holds the subscriptions' start times. Positions are in ``positions.0`` and so on."""
 BUCKETS: Final = 16
-"""The positions are split into this many parts, so that a message rewrites only a small one."""
+"""The number of parts (buckets) among which the positions are divided. Each message rewrites only one small bucket."""
 BUCKET_CHANNELS_MAX: Final = 64
-"""The number of channels per bucket that are tracked for patterns. Beyond it, the least recently used is evicted."""
+"""How many positions a bucket keeps for channels that the session receives only through a pattern.
+
+When the bucket is full, the position that was updated least recently is evicted.
+"""
 
 
 class Position(NamedTuple):
-    """The last publication that a session received in a channel, and the Unix time at which it did."""
+    """The last publication that a session received in a channel, and when it was received, in Unix milliseconds."""
 
     epoch: str
     offset: int
@@ -45,8 +49,8 @@ _decode_times: Final = msgspec.msgpack.Decoder(tuple[dict[str, int], int]).decod
 class ChannelPositions:
     """One session's positions.
 
-    A channel without a position has had no publication since the subscription began, or its position was evicted. For
-    such a channel, a time takes the place of the position.
+    A channel has no position if nothing has been published since the subscription began, or if its position was
+    evicted. The history of such a channel is read from a point in time instead (see ``start_times``).
     """
 
     __slots__ = ("_buckets", "_encoded", "_evicted_ms", "_session", "_since_ms")
@@ -66,12 +70,12 @@ class ChannelPositions:
             yield from bucket.items()
 
     def start_times(self) -> Iterator[tuple[str, int]]:
-        """Yield each subscription with the time from which its channels without a position may have a gap."""
+        """Yield each subscription's name and the time from which to read its channels that have no position."""
         for name, since_ms in self._since_ms.items():
             yield name, max(since_ms, self._evicted_ms + 1) if names.is_pattern(name) else since_ms
 
     def received(self, event: Message) -> None:
-        """Advance a position if ``event`` is a durable publication that was delivered in the channel's order."""
+        """Advance the position in the event's channel, if the channel is durable and ``_is_in_order`` is true."""
         if _is_in_order(event) and is_durable(self._session, event.name):
             self._advance(event.name, event.get(kinds.EPOCH, ""), event.get(kinds.OFFSET))
 
@@ -81,7 +85,7 @@ class ChannelPositions:
             self._advance(channel, epoch, offset)
 
     def subscriptions_changed(self) -> None:
-        """Add start times for new subscriptions, and delete what only the ended ones needed."""
+        """Add start times for new subscriptions, and delete the times and positions of those that have ended."""
         session, before = self._session, self._since_ms
         patterns = any(rule.history and rule.history.kind == "durable" for rule in session.hub.config.channels)
         self._since_ms = {
@@ -109,9 +113,12 @@ class ChannelPositions:
         return encoded
 
     def load(self, parts: Mapping[str, bytes], *, stored: bool = False) -> None:
-        """Load the positions among a session's ``parts``, and advance them over the messages that it holds.
+        """Load the positions from a session's ``parts``, and advance them past the messages in its resume buffer.
 
-        Positions that were ``stored`` already cover those messages, whose epochs a restore may have replaced since.
+        Args:
+            stored: True if ``parts`` comes from the store. Stored positions already include the buffered messages, so
+                they are not advanced. Advancing them would be wrong if a history has been restored from a backup,
+                because the buffered messages would still have the old epoch.
         """
         for part, value in parts.items():
             if part == PART:
@@ -140,7 +147,7 @@ class ChannelPositions:
 
 
 def covered_by(parts: Mapping[str, bytes]) -> Callable[[Message], bool]:
-    """Return a test for whether the session with these stored ``parts`` has already received a message."""
+    """Return a function that tells whether a session has already received a message, given its stored ``parts``."""
     buckets = {part: _decode_bucket(value) for part, value in parts.items() if part.startswith(f"{PART}.")}
 
     def covered(message: Message) -> bool:
@@ -153,11 +160,15 @@ def covered_by(parts: Mapping[str, bytes]) -> Callable[[Message], bool]:
 
 
 def renewed(parts: Mapping[str, bytes], successor: Callable[[str, str], tuple[str, int] | None]) -> dict[str, bytes]:
-    """Return a stored session's ``parts`` with its positions moved to the epochs of restored histories.
+    """Return a stored session's ``parts``, updated for histories that have been restored from a backup.
+
+    A restored history has a new epoch, so each position is moved to that epoch. The session may have received
+    publications that are newer than the backup. The channel will reuse their offsets, so the position is also lowered
+    to the last restored offset.
 
     Args:
         successor: Given a channel and an epoch, returns the restored history's epoch and last offset, or None if that
-            history was not restored. The session may be past that offset, which the channel will then assign again.
+            history was not restored.
     """
     result = dict(parts)
     for part, value in parts.items():
@@ -184,7 +195,10 @@ def receives(session: Session, name: str) -> bool:
 
 
 def _is_in_order(message: Message) -> bool:
-    """Return whether ``message`` is an event from a history, other than a retained one or a shared subscription's."""
+    """Return whether ``message`` is an event that was delivered in the order of its channel's history.
+
+    Retained messages and events from a shared subscription are not.
+    """
     fields = message.fields
     return (
         fields is not None and kinds.OFFSET in fields and message.kind == kinds.EVENT

@@ -41,14 +41,14 @@ class ConnectionRateLimiter:
         self._delay_s_max = limits.rate_delay_s_max
 
     def keeps(self, message: Message) -> bool:
-        """Charge a message against the rate limit. The result is that of ``charge``."""
+        """Charge one message against the rate limit. Return False if the required pause is too long; see ``charge``."""
         return self.charge(1, len(message.body) + len(message.name))
 
     def charge(self, frames: int, size: int) -> bool:
-        """Charge frames against the rate limit, pausing the connection if it is over.
+        """Charge frames against the rate limit, and pause the connection if it has exceeded the limit.
 
         Args:
-            size: The total length of their bodies and names.
+            size: The total length of the frames' bodies and names.
 
         Returns:
             False if the pause would exceed ``rate_delay_s_max``.

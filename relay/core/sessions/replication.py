@@ -4,9 +4,9 @@
                                          ├─▶ store ─ node fails ───┤
     other sessions ──────▶ wills only ───┘                         └─▶ a placeholder publishes the wills
 
-A client may reconnect before another node has adopted its session. In that case the node that it connects to takes over
-the session, and the client can continue it. The client's will is published either before its next session starts or not
-at all.
+When a node fails, another node *adopts* each of its persistent sessions by restoring the session from the cluster's
+store. A client may reconnect before that has happened. The node that it connects to then adopts the session, and the
+client can continue it. The client's will is never published after its next session has started.
 
 An adopted session first receives what it missed in durable channels (``relay.core.sessions.gap_fill``).
 """
@@ -46,7 +46,7 @@ AGAIN_S: Final = 2.0
 LOOK_S: Final = 0.05
 """The poll interval while waiting for a session that is migrating between nodes."""
 WILLS: Final = ""
-"""The protocol name recorded for a session of which only the wills are stored."""
+"""The protocol name that marks a stored record which contains only wills, rather than a whole session."""
 UNSTORED: Final = "the session cannot be stored, because this node cannot reach a majority of the cluster"
 
 Device = tuple[str, str, str]
@@ -66,7 +66,7 @@ class ReplicatedSessions:
         self._wills: dict[Session, tuple[int, bytes]] = {}
         """The number and stored state of each non-persistent session that has wills."""
         self._released: set[int] = set()
-        """The stored copies of sessions that have migrated away, until their new nodes have replaced them."""
+        """The numbers of the stored sessions that have migrated away but whose new nodes have not stored them yet."""
         self._changed: dict[Session, None] = {}
         self._failed: dict[PersistentSession | Session, None] = {}
         self._unreachable = False
@@ -106,8 +106,9 @@ class ReplicatedSessions:
     def stored(self, batch: Iterable[PersistentSession], error: RelayError | None) -> None:
         """Record the result of writing a batch, and schedule a retry if it failed.
 
-        If the cluster is unreachable, another node may adopt the stored copy of a session. The client must then not
-        get ahead of that copy, or it would see messages twice. It is disconnected before its output is released.
+        If the cluster is unreachable, another node may adopt the stored copy of a session. If the client received
+        messages that the copy does not record, it would receive them again from that node. The client is therefore
+        disconnected before the output that was waiting for this batch is sent.
         """
         for each in batch:
             if each.session.ended or each.session.stored is not each or each.session.unacked is None:
@@ -189,9 +190,9 @@ class ReplicatedSessions:
     def release(self, session: Session) -> None:
         """Stop updating the stored copy of a session that has left for another node, but do not delete it.
 
-        The new node's first write replaces the copy. Until then it is the only durable record of the session, and the
-        only sign to other nodes that the device must not start a new one. If the session turns out to be on no node,
-        because the migration or the new node failed, this node adopts the copy.
+        The new node's first write replaces the copy. Until then, the copy is the only durable record of the session. It
+        also stops other nodes from starting a new session for the same device. If the migration or the new node fails,
+        no node has the session any more, and this node restores it from the copy.
         """
         stored = session.stored
         if stored is None or not (stored.adoptable and stored.number and session.device):
@@ -228,7 +229,8 @@ class ReplicatedSessions:
         """
         here = self._here(device)
         if goes_on and here is not None and here.moving is None and here.stored is not None and here.stored.adoptable:
-            # Another node may have adopted it during a partition. Resuming this copy would end that one.
+            # Another node may have adopted the session during a partition, and resuming the local copy would end the
+            # adopted one. A write to the cluster reveals whether that has happened.
             self._sessions.stored.write_then(here.stored, partial(self._confirmed, device, done))
             return True
         if (here is not None and here.moving is None) or not (goes_on or self._store.troubled):
@@ -240,7 +242,7 @@ class ReplicatedSessions:
         return True
 
     def _confirmed(self, device: Device, done: Found) -> None:
-        """Continue a lookup once a write has shown whether this node still holds the device's session."""
+        """Continue ``find`` after a test write, which has shown whether another node has adopted the local session."""
         here = self._here(device)
         if here is None or here.moving is not None:
             self._poll(device, done, self._hub.clock.seconds() + FETCH_S)

@@ -1,15 +1,15 @@
 """Ends a session's subscriptions, registrations and consumers when its credential no longer allows them.
 
-A request is authorized when it arrives, but a subscription, registration, consumer or watch lasts. Every event that can
-change what a credential gives therefore leads to the same two steps:
+A request is authorized once, when it arrives. A subscription, registration, consumer or watch then stays in effect,
+even though the session's permissions can change. Every event that can change them therefore triggers two steps:
 
     login, bind, refresh ─┐
     resume, migration     ├─▶ review the credential ─▶ recheck everything that the session holds
     restart               │   (revoked? removed from the configuration? other permissions?)
     revocation, reload   ─┘
 
-A subscription ends if the previous identity allowed it and the new one does not. That leaves alone the subscriptions
-that the server made for the session, which never depended on its permissions.
+A subscription ends if the previous identity allowed it and the new one does not. Subscriptions that the server made for
+the session are not affected, because they never depended on its permissions.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 Review = Callable[["Identity"], "Identity"]
-"""Returns an identity with its current permissions, or raises ``Unauthenticated`` if its credential has ended."""
+"""Returns an identity with its current permissions, or raises ``Unauthenticated`` if it is no longer valid."""
 
 BATCH_SIZE: Final = 200
 """The number of sessions to review after a reload before yielding to the reactor."""
@@ -54,8 +54,8 @@ class SessionRights:
     """Reviews credentials and rechecks the rights that depend on them. There is one per node.
 
     Attributes:
-        reviewers: The review for each kind of ``Identity.source``, which is the part before the colon. The one for ""
-            handles all other kinds.
+        reviewers: The function that reviews each kind of credential. The key is the part of ``Identity.source`` before
+            the colon. The function under the key "" handles all other kinds.
     """
 
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager) -> None:
@@ -69,14 +69,14 @@ class SessionRights:
     # --- credentials ----------------------------------------------------------------------------------------------
 
     def current(self, identity: Identity) -> Identity:
-        """Return ``identity`` with the permissions that its credential gives now.
+        """Return ``identity`` with the permissions that its credential currently grants.
 
         Raises ``Unauthenticated`` if the credential is no longer valid.
         """
         return (self.reviewers.get(identity.source.partition(":")[0]) or self.reviewers[""])(identity)
 
     def review(self, session: Session) -> bool:
-        """Apply the current state of the session's credentials. Return False if that closed the session."""
+        """Check the session's credentials again and update its permissions. Return False if the session was closed."""
         try:
             identity = self.current(session.identity)
         except errors.Unauthenticated as error:
@@ -133,7 +133,7 @@ class SessionRights:
     # --- rights ---------------------------------------------------------------------------------------------------
 
     def recheck(self, session: Session, before: Identity, server_side: Collection[str]) -> None:
-        """End everything that the session holds and its new identity does not allow.
+        """End the subscriptions, registrations, consumers and calls that the session's new identity does not allow.
 
         Args:
             before: The session's previous identity.
@@ -180,7 +180,7 @@ class SessionRights:
                     self._router.channels.revoke(session, name, _lost(action, name))
 
     def _recheck_grants(self, session: Session) -> None:
-        """Review the subscription tokens, each of which is a credential of its own."""
+        """Check the session's subscription tokens again. Each token can be revoked independently of the login."""
         channels = self._router.channels
         for name, grant in list((session.grants or {}).items()):
             try:

@@ -45,7 +45,7 @@ KEPT_ENTRY = 160
 GONE_BYTES = 8
 """The memory cost of the placeholder for a dropped message."""
 THINNED_AFTER = 64
-"""After a scan for stale messages frees little space, at least this many frames are sent before the next scan."""
+"""If a scan for stale messages frees little space, at least this many frames must be sent before the next scan."""
 _SIZED: Final = (str, bytes)
 _JOINED: Final = (BINARY_STREAM, WS_BINARY)
 """Encodings in which a ``BufferedPeer`` accepts several concatenated frames."""
@@ -84,17 +84,21 @@ class MigrationBuffer(Protocol):
     """Intercepts traffic to a session while it migrates to another node (``relay.core.sessions.migration``)."""
 
     def sends(self, message: Message) -> bool:
-        """Offer a message addressed to this session alone. Return True if the migration took it."""
+        """Handle a message addressed to this session alone.
+
+        Return True if the migration has dealt with it, or False if the session should buffer it as usual.
+        """
 
     def misses(self, message: Message) -> bool | None:
-        """Offer a message that is being delivered to many sessions.
+        """Handle a message that is being delivered to many sessions.
 
-        Return whether this session will receive it, or None if the caller should handle it as if there were no
-        migration.
+        Returns:
+            None if the session should buffer the message as usual. Otherwise the migration has dealt with the message,
+            and the result says whether the session counts as reached.
         """
 
     def closes(self, reason: int, text: str) -> bool:
-        """Offer a request to close the session. Return True if the migration will close it at its new location."""
+        """Handle a request to close the session. Return True if the session will be closed on its new node instead."""
 
 
 class Session:
@@ -139,14 +143,17 @@ class Session:
         self.peer: IPeer | None = None
         self.secret_hash = b""
         self.filters: frozenset[int] = frozenset()
-        """The transfer filters that the client can undo itself."""
+        """The transfer filters, such as compression, that the client can undo itself."""
         self.sent = 0
         self.acked = 0
-        """The number of frames that the client has most recently acknowledged."""
+        """The total number of frames that the client has acknowledged, according to its latest report."""
         self.unacked: deque[Message] | None = None
         self.unacked_bytes = 0
         self.thinned = 0
-        """The value of ``sent`` at which to scan ``unacked`` for stale messages, or to report drops, again."""
+        """The value that ``sent`` must reach before ``unacked`` is scanned for stale messages again.
+
+        It also limits how often dropped messages are reported.
+        """
         self.paced: deque[Callable[[], object]] | None = None
         """The senders that are waiting for the client to have capacity (``relay.core.sessions.pacing``)."""
         self.received = 0
@@ -156,7 +163,7 @@ class Session:
         self.next_seq = 0
         self.subscriptions: dict[str, Subscription] = {}
         self.grants: dict[str, SubscriptionGrant] | None = None
-        """The grants of the subscriptions that were made with a token, or None if there are none."""
+        """The rights granted by subscription tokens, by subscription name, or None if there are none."""
         self.registrations: dict[str, Registration] = {}
         self.subscribed_patterns = 0
         """The number of ``subscriptions`` that are patterns. ``registered_patterns`` counts the same for registrations.
@@ -165,24 +172,29 @@ class Session:
         self.subscribed_bytes = 0
         """The size of the subscriptions' options (``relay.core.channels.event_filters.options_bytes``)."""
         self.waiting_bytes = 0
-        """The size of the events that its subscriptions are holding for later delivery."""
+        """The size of the events that the session's subscriptions are holding for later delivery."""
         self.calls: dict[int, PendingCall] = {}
         self.asked_bytes = 0
-        """The size of the bodies of its ``calls`` that in-process handlers are holding."""
+        """The total body size of the session's pending calls that the server is keeping in memory.
+
+        A body is kept while an in-process handler runs, or while a provider may still decline the call.
+        """
         self.pending: dict[int, PendingCall] = {}
         self.expiry: TimerEntry | None = None
         self.window: TimerEntry | None = None
         self.placed = False
-        """Whether its device ID is unique even without a user, as with the client IDs of third-party protocols."""
+        """Whether the device ID is unique even without a user, as with the client IDs of third-party protocols."""
         self.memory: SessionState | None = None
         """Protocol adapter state that survives reconnects, such as the client's acknowledgements."""
         self.stored: PersistentSession | None = None
-        """Its persistence state, if it is to survive a restart."""
+        """The session's persistence state, or None if the session does not survive a restart."""
         self.asleep = False
-        """Whether it is offline past the normal resume window. It still buffers messages, but is absent from presence.
+        """Whether the session has been disconnected for longer than the normal resume window.
+
+        Such a session still buffers messages, but no longer appears in presence.
         """
         self.awaited = False
-        """Whether its client was asked to reconnect immediately, so that calls to it should wait."""
+        """Whether the client was asked to reconnect immediately. If so, calls to the session wait for it."""
         self.ended = False
         self.moving: MigrationBuffer | None = None
         """Set while the session is migrating to or from another node."""
@@ -209,7 +221,8 @@ class Session:
         """Send one session frame to this session, and buffer it if the session is resumable.
 
         Args:
-            ahead: Whether the frame is part of a paced replay, and so exempt from the slow-consumer limit.
+            ahead: Whether the frame is exempt from the slow-consumer limit. Set this only if the caller waits for the
+                client to keep up (see ``relay.core.sessions.pacing``).
 
         Raises:
             BadName, BadBody: If the message cannot be encoded. It is then neither counted nor buffered, because the
@@ -267,8 +280,8 @@ class Session:
     def missed(self, message: Message, unwritten: bool) -> bool:
         """Buffer a message for a disconnected session, and return whether it was accepted.
 
-        A message is rejected if the session cannot be resumed. An unreliable message is also rejected if the client may
-        be offline for days.
+        A message is rejected if the session cannot be resumed. A session of a third-party protocol also rejects
+        unreliable messages, because its client may be offline for days.
 
         ``unwritten`` means that the message has not been encoded yet. It is then validated here, which can raise the
         same errors as ``send``.
@@ -327,7 +340,7 @@ class Session:
 
         Args:
             received: The total number of session frames that the client has received.
-            coming: The number of buffered frames that ``sent`` does not include yet.
+            coming: The number of frames that have been added to the resume buffer but are not yet counted in ``sent``.
 
         Returns:
             False if the client claims more frames than were sent.

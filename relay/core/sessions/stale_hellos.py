@@ -1,13 +1,15 @@
-"""Recognizes a handshake that its client has abandoned, so that it cannot end the session that the client now uses.
+"""Recognizes a hello (handshake request) that its client has abandoned.
 
-A client that gets no welcome closes the connection and tries another node. The first node may read the hello much
-later. Acting on it would take the session away from the client, or replace it with a new session of the same device.
+A client that gets no reply to its hello closes the connection and tries another node. The first node may read the hello
+much later. If that node acted on the hello, it would take the session away from the client's current connection, or
+replace the session with a new one for the same device.
 
 A hello is considered stale in these cases, whatever the protocol:
 
 - The kernel reports that the client has closed the connection.
-- It reports fewer received frames than the client has since acknowledged.
-- The node has just continued after a pause. The close may have been lost, or the transport may not have one.
+- The hello reports fewer received frames than the client has since acknowledged.
+- The node has just recovered from a stall. It cannot tell whether the client has closed the connection, because the
+  notification may have been lost, and some transports do not send one.
 
 Such a hello is rejected with a reason that allows reconnecting, in case the client is still waiting. For hellos that go
 stale while their session is being fetched, see ``relay.core.sessions.migration.lookup``.
@@ -40,7 +42,7 @@ def is_stale_resume(hub: Hub, peer: IPeer, wanted: Resume) -> bool:
 
 
 def endangers_device(hub: Hub, peer: IPeer, identity: Identity, hello: Hello) -> bool:
-    """Return whether a hello is stale and could displace a connected session of its device.
+    """Return whether a hello is stale and could replace a connected session of the same device.
 
     A client may send a hello and a few messages and then close without waiting, so a closed connection alone is no
     reason to reject it.

@@ -1,7 +1,7 @@
-"""Removes stale messages from a resume buffer.
+"""Removes stale messages from a resume buffer, which holds the messages that a client has not acknowledged.
 
-An event or push is stale if its ``ttl_ms`` has expired, or if a newer message has the same conflation key. Events from
-a history are never conflated, and replies, calls, queue deliveries and presence events are never stale.
+An event or push is stale if its ``ttl_ms`` has expired, or if a newer message has the same conflation key. An event
+from a history is never replaced by a newer one. Replies, calls, queue deliveries and presence events are never stale.
 
 A stale message is replaced by ``GONE``, which keeps its frame number. The client is told that the frame was
 ``skipped``, so its count stays correct (``docs/reference/protocol.md`` section 6).
@@ -46,7 +46,10 @@ def thin_out(kept: deque[Message], now: float) -> list[Message]:
 
 
 def _is_stale(message: Message, now: float, newer: set[str]) -> bool:
-    """Return whether ``message`` is stale, and add its conflation key to ``newer``."""
+    """Return whether ``message`` is stale, given the conflation keys of the ``newer`` messages.
+
+    The message's own conflation key is added to ``newer``.
+    """
     if message.kind not in _DROPPABLE_KINDS or message.seq:
         return False
     fields = message.fields or {}

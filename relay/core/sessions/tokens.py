@@ -71,7 +71,7 @@ class TokenIndex:
     def _start_timer(self, session: Session, left_s_min: float = 0.0, paced: bool = False) -> None:
         """Schedule the refresh request and the expiry, leaving the client at least ``left_s_min`` seconds.
 
-        With ``paced``, the request waits for at least half of the remaining time.
+        If ``paced`` is true, the refresh request is not sent until at least half of the remaining time has passed.
         """
         expires_at = session.identity.expires_at
         if expires_at is None:
@@ -92,7 +92,10 @@ class TokenIndex:
             session.expiry = None
 
     def _warn(self, session: Session, left_s: float, deadline: float) -> None:
-        """Ask for new credentials. The expiry is timed by ``deadline``, so that a late request does not delay it."""
+        """Ask the client for new credentials, and schedule the session's expiry.
+
+        The session expires at ``deadline``, even if this method was called late.
+        """
         session.send(write(kinds.REFRESH, {"expires_in_ms": int(left_s * 1000)}))
         wheel = self._hub.wheel
         session.expiry = wheel.after(max(0.0, deadline - wheel.clock.seconds()), lambda: self._close_expired(session))
@@ -103,8 +106,8 @@ class TokenIndex:
     def _clock_set(self, by_s: float) -> None:
         """Adjust to a jump of the wall clock by ``by_s`` seconds.
 
-        An absolute expiry time follows the new clock, but the client still gets the usual warning. The jump does not
-        affect relative expiry times or the age of a session.
+        A credential with an absolute expiry time expires when the new clock reaches that time, but the client still
+        gets the usual time to refresh it. The jump does not affect relative expiry times or the age of a session.
         """
         for session in list(self._hub.sessions.values()):
             session.started_at += by_s

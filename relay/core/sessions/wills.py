@@ -6,11 +6,11 @@
                                       └─ the client returns ───▶ discarded
 
 A will is published as if the client had sent it, with the permissions that the session has at that time. It passes
-through the ``before_message`` and ``before_publish`` hooks, and therefore the external authorizer.
+through the ``before_message`` and ``before_publish`` hooks, and therefore also through the external authorizer.
 
-In relay's protocol, a client sets its will with a ``will`` frame. The will lasts until the session ends, or the client
-says goodbye or clears it. Without ``delay_ms``, it is published when the session ends. For other protocols, the adapter
-supplies the wills through ``will_messages``.
+In relay's protocol, a client sets its will with a ``will`` frame. The will is removed when the session ends, when the
+client disconnects with a goodbye frame, or when the client clears it. Without ``delay_ms``, it is published when the
+session ends. For other protocols, the adapter supplies the wills through ``will_messages``.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ Left = tuple[float, Message]
 """A will's delay in seconds (or its due time in Unix seconds) and its message."""
 
 DELAY_S_MAX: Final = 366 * 24 * 3600
-"""Longer delays need no timer, because no session waits this long for its client."""
+"""A will with a longer delay needs no timer, because its session will end first and publish it."""
 
 
 class Will(TimerEntry):
@@ -142,7 +142,11 @@ class Wills:
         return [(delay_s, 0.0, message) for delay_s, message in self._wills_of(session, session.peer)]
 
     def restore(self, session: Session, delay_s: float, due_at: float, message: Message) -> None:
-        """Restore a will after a restart. A client that was connected gets at least the resume window to return."""
+        """Restore a will after a restart.
+
+        If the client was connected when the node stopped, the will waits at least as long as the resume window. This
+        gives the client time to reconnect.
+        """
         if due_at:
             self._wait(session, message, max(due_at - self._hub.wall(), 0.0))
         else:
@@ -157,8 +161,9 @@ class Wills:
     def hand_over(self, session: Session) -> tuple[Left | None, list[Left]]:
         """Remove and return the wills of a migrating session.
 
-        The result has the will that the client set, and the wills that are waiting to be published, with their due
-        times.
+        Returns:
+            The will that the client set with a ``will`` frame (or None), and a list of the wills that are already
+            waiting to be published. The former comes with its delay, and the latter with their due times.
         """
         self.changed(session)
         waiting = self._waiting.pop(session, [])
@@ -198,7 +203,8 @@ class Wills:
     async def _run_hooks_and_publish(self, session: Session, message: Message) -> None:
         """Publish a will, synchronously unless a hook suspends.
 
-        The router cannot do this, because it drops a suspended frame when its session ends.
+        The will cannot go through the router. The router drops a frame if its session ends while a hook is running, and
+        a will is often published at just that time.
         """
         hub = self._hub
         try:

@@ -9,9 +9,11 @@
                                  ▼
                                welcome: resumed, followed by the frames that the client missed
 
-During a migration, other nodes send the session's messages to both nodes. Each sender inserts a marker (``marked``)
-into its stream. The old node keeps that sender's messages from before the marker and the new node keeps those after it,
-so none is lost or duplicated. The old node forwards the session's in-flight calls until they finish.
+During a migration, every other node sends the session's messages to both the old node and the new node. To divide the
+messages between the two, the new node asks each sending node (``mark``) to insert a *marker* (``marked``) into its
+stream. The old node keeps the messages that precede the marker, and the new node keeps those that follow it. This
+ensures that no message is lost or duplicated. Calls that were in flight continue to pass through the old node until
+they finish.
 
     manager         handles migration requests from clients and other nodes
     lookup          finds the session that a client wants to resume
@@ -22,7 +24,7 @@ so none is lost or duplicated. The old node forwards the session's in-flight cal
     fences          drops what a stalled link delivers after a migration
     positions       continues a migrated session's history subscriptions without gaps or duplicates
     pending_calls   calls that are still forwarded through the old node
-    presence        corrects a migrated watcher's member lists
+    presence        sends the presence changes that a session missed during its migration
     tables          adds and removes a migrating session without notifying watchers
     messages        the messages that nodes exchange
 """

@@ -2,16 +2,18 @@
 
     session leaves ─▶ its writes finish ─▶ ``BEHIND`` to every node ─▶ all reply ─▶ the new node may continue
 
-Each node replies only after processing everything that it received from the session's old node. Messages from the new
-node therefore cannot overtake the earlier ones, even over a faster link.
+After a migration, a message that the session sends from its new node could overtake one that it sent from its old node.
+To prevent this, the old node sends a ``BEHIND`` request to every node, and the session waits for the replies. Each node
+replies only after processing everything that it received earlier from the old node.
 
-Before replying, a node also waits for its own outgoing migrations to finish. While a session migrates, both its old and
-its new node buffer its messages, and each sending node inserts a marker to show where the new node's share begins.
-Suppose that a publisher moved from a node that has sent its marker to a node that has not. The migrating session would
-then receive that publisher's messages out of order.
+Before replying, a node also waits for its own outgoing migrations to finish. This protects a *subscriber* that is
+migrating at the same time as a *publisher*. While the subscriber migrates, each sending node inserts a marker into its
+stream. The subscriber's old node buffers the messages before the marker, and its new node buffers the rest. Suppose
+that the publisher moved from a node that has sent its marker to a node that has not. The publisher's later messages
+would then be in the old node's buffer, and the subscriber would receive them before the earlier ones.
 
-A starting node likewise waits for the other nodes' incoming migrations (``meeting`` in ``relay.cluster.routing``),
-because the old nodes may not have waited for its marker.
+For a similar reason, a node that is starting waits for the other nodes' incoming migrations to finish (``meeting`` in
+``relay.cluster.routing``). The old nodes of those migrations may not have waited for the starting node's marker.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from twisted.internet.defer import Deferred, succeed
 
 
 class MigrationBarrier:
-    """Tracks migrations in progress by ticket, so that callers can wait for those already started."""
+    """Tracks the migrations in progress, so that callers can wait for those that have already started."""
 
     def __init__(self) -> None:
         self._tickets = count(1)
@@ -34,7 +36,7 @@ class MigrationBarrier:
         return len(self._open)
 
     def begin(self) -> int:
-        """Register a migration and return its ticket."""
+        """Register a migration, and return a ticket number to pass to ``end``."""
         ticket = next(self._tickets)
         self._open[ticket] = None
         return ticket

@@ -1,15 +1,19 @@
 """Drops messages that a stalled link delivers after a migration has stopped waiting for them.
 
-Markers and the barrier keep a migrating session's messages in order, but only if every node responds in time. If one
-does not, the migration completes anyway, and that node's link may deliver its backlog later. Two fences then discard
-the messages that would be duplicates or out of order:
+To keep a session's messages in order, a migration waits for two responses from every node: a marker (see ``incoming``)
+and a reply to the barrier (see ``barrier``). If a node does not respond in time, the migration completes anyway. That
+node's link may then deliver its backlog later. A *fence* is a filter that discards such late messages, which would be
+duplicates or out of order. There are two kinds:
 
-- Messages *to* the session. The old node may already have delivered the backlog of a node that sent no marker. The
-  session receives nothing from that node until the node has answered a request, which comes after the backlog.
-- Messages *from* the session. Its earlier messages may still be on their way to some node. The new node announces to
-  all nodes that it has the session, and they drop what other nodes still send in the session's name.
+- A fence for messages *to* the session. If a node sent no marker, the session's old node may already have delivered
+  that node's backlog. The new node therefore sends a request to the stalled node. Until the reply arrives, the session
+  receives nothing from the stalled node. The reply arrives after the backlog, because it uses the same link.
+- A fence for messages *from* the session. Messages that the session sent from its old node may still be in transit. The
+  new node therefore sends an *announcement* to all nodes, which says that it now has the session. From then on, they
+  drop the session's messages if these arrive from any other node.
 
-A session that needed such an announcement repeats it after each later migration, with a higher number.
+Once a session has been announced, it is announced again after each later migration. The announcements are numbered, so
+that a delayed announcement cannot replace a newer one.
 """
 
 from __future__ import annotations
@@ -27,14 +31,22 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerEntry
 
 FENCE_S: Final = 60.0
-"""How long an announcement applies. A link that stalls for this long has been closed, and its backlog discarded."""
+"""How long an announcement applies.
+
+If a link stalls for this long, it is closed and its backlog is discarded, so no late messages can arrive afterwards.
+"""
 POLL_S: Final = 0.25
 HERE: Final = 0
 """Represents this node in place of a node bitmask."""
 
 
 class Owner(NamedTuple):
-    """The node that has most recently announced a session, as a one-bit mask, and the number of its announcement."""
+    """The most recent announcement that a node has a session.
+
+    Attributes:
+        node: The node that has the session, as a bitmask with one bit set.
+        number: The number of the announcement.
+    """
 
     node: int
     number: int
@@ -45,7 +57,7 @@ class MigrationFences:
     """Holds a node's fences.
 
     Attributes:
-        owners: The announced sessions, by ID.
+        owners: The latest announcement for each session, by session ID.
         receivers: For each fenced session, the bitmask of the nodes whose messages it may receive.
         numbers: For each local session that announces its migrations, the number of its latest announcement.
     """
@@ -68,7 +80,7 @@ class MigrationFences:
         return [each for each in sessions if self.receivers.get(each, source) & source]
 
     def is_late(self, message: Message) -> bool:
-        """Return whether a message has just arrived from a node that its sender has since left."""
+        """Return whether ``message`` has just arrived from a node that the sending session has migrated away from."""
         owner = None if message.sender is None else self.owners.get(message.sender.session)
         if owner is None or owner.node == self._migrations.source.node:
             return False
@@ -78,8 +90,9 @@ class MigrationFences:
     # --- messages from a session ------------------------------------------------------------------------------------
 
     def announce(self, session: Session, number: int) -> None:
-        """Tell all nodes that an arrived session now sends from this node. ``number`` orders its announcements."""
-        # An older node would not announce the session's arrival there, so its messages would be dropped.
+        """Tell all nodes that a session has migrated to this node. ``number`` must increase with each migration."""
+        # Start announcing only if all nodes support it. If the session later moved to an older node, that node would
+        # not announce it, and the other nodes would drop its messages.
         if number > 1 or all(FENCES in each.knows for each in self._migrations.remote_nodes.others()):
             self.numbers[session] = number
             self.announced(session.id, HERE, number)
@@ -101,7 +114,11 @@ class MigrationFences:
         self.owners[session] = Owner(node, number, self._wheel.after(FENCE_S, partial(self.owners.pop, session)))
 
     def linked(self, node: int) -> None:
-        """Repeat the recent announcements to a node that has become usable, and start lifting the fences against it."""
+        """Handle a link to ``node`` that has just become usable.
+
+        The recent announcements are sent to the node again. It is also sent the request whose reply lets fenced
+        sessions receive its messages.
+        """
         for session in self.numbers:
             if session.id in self.owners:
                 self._send(session, node)
@@ -110,7 +127,10 @@ class MigrationFences:
     # --- messages to a session --------------------------------------------------------------------------------------
 
     def shield(self, session: Session, marked: int) -> None:
-        """Fence an arrived session against the nodes that are not in the bitmask ``marked``, if there are any."""
+        """Withhold from a newly arrived session the messages of all nodes that did not send a marker.
+
+        ``marked`` is the bitmask of the nodes that did send one.
+        """
         self.receivers[session] = marked
         if self._covers_all(marked):
             del self.receivers[session]
@@ -123,7 +143,7 @@ class MigrationFences:
         self.numbers.pop(session, None)
 
     def _covers_all(self, nodes: int) -> bool:
-        """Return whether a bitmask includes every peer, and none of them is unreachable."""
+        """Return whether all other nodes are reachable and included in the bitmask ``nodes``."""
         return all(each.bit & nodes for each in self._migrations.remote_nodes.others())
 
     def _poll(self) -> None:

@@ -1,8 +1,9 @@
 """Hands a stopping node's sessions over to the other nodes.
 
-Each disconnected client reconnects to another node, which then fetches its session. When these requests stop, the
-remaining sessions are offered to the other nodes in turn, and wait for their clients there. The handover ends when all
-sessions have left, or when it makes no more progress.
+The stopping node first disconnects its clients. Each client reconnects to another node, which then fetches the client's
+session. Some clients do not reconnect promptly. Once no more sessions are being fetched, the remaining sessions are
+therefore offered to the other nodes in turn, and wait for their clients there. The handover ends when all sessions have
+left, or when it makes no more progress.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ log = Logger(namespace="relay.core.moves.stopping")
 
 LOOK_S: Final = 0.1
 QUIET_S: Final = 0.5
-"""If no client has fetched its session for this long, the remaining sessions are offered to other nodes."""
+"""If no session has been fetched for this long, the remaining sessions are offered to other nodes."""
 OFFERED_MAX: Final = 200
 """The maximum number of outstanding offers."""
 AGAIN_S: Final = 1.0
@@ -119,8 +120,10 @@ class ShutdownHandover:
     def _next(self, session: Session) -> int:
         """Return the next node to offer ``session`` to, as a one-bit mask.
 
-        The other workers of this node are avoided, because they are stopping too. Some clients find their session by
-        device rather than by ID. Only worker 0 serves those clients, so their sessions go to worker 0 of another node.
+        The other worker processes of this node are not chosen, because they are stopping too.
+
+        Some clients, such as MQTT clients, find their session by device rather than by session ID. Only worker 0 of
+        each node serves those clients, so their sessions are offered to worker 0 of another node.
         """
         remote_nodes, lasts = self._migrations.remote_nodes, session in self._migrations.dialects
         others = sum(

@@ -1,8 +1,9 @@
 """The receiving side of a session migration.
 
 The new node requests the session, recreates its subscriptions and registrations, and starts buffering its messages.
-Once the cluster knows about those subscriptions and registrations, the new node asks every node for a marker. A marker
-divides a node's messages in two: the old node buffers those sent before it, and the new node those sent after it.
+Once the cluster knows about those subscriptions and registrations, the new node asks every node for a marker. Each node
+sends its marker to both the old node and the new node. The old node buffers the messages that precede the marker, and
+the new node buffers those that follow it.
 
 Finally, the new node combines the old node's buffer with its own, and the session is ready to be resumed.
 """
@@ -49,12 +50,12 @@ log = Logger(namespace="relay.core.moves.arriving")
 ARRIVE_S: Final = 5.0
 """The timeout for an incoming migration."""
 ASK_AGAIN_S: Final = 0.25
-"""The delay before asking nodes for their markers again. Usually they are just busy, and retries add load."""
+"""The delay before a request for markers is repeated. A slow node is usually just busy, and retries add to its load."""
 SEQ_GAP: Final = 1 << 20
-"""How far ahead of the old node's counter this node starts numbering its calls to the session.
+"""The amount by which the session's call sequence number is increased when the session arrives.
 
-The gap prevents collisions, because the old node is still allocating numbers. It is small enough that the counter wraps
-around only after many migrations.
+The old node may still be numbering calls to the session, and the gap keeps the two nodes from using the same number. It
+is small enough that the sequence number wraps around only after many migrations.
 """
 NOTHING: Final = Message(0)
 """An empty message, for notifications that consist only of a target."""
@@ -86,7 +87,7 @@ class IncomingMigration:
         self._leaving: messages.FinalState | None = None
         self._whole = self._cleared = False
         self._confirmed = False
-        """Whether every node is known to have received what the session sent from its old node."""
+        """Whether every node has confirmed receiving the messages that the session sent from its old node."""
         self._dialect = ""
         self._until_s = self._hub.clock.seconds() + ARRIVE_S
         self._soft_deadline_s = self._until_s - ARRIVE_S / 2
@@ -104,7 +105,10 @@ class IncomingMigration:
         return False
 
     def misses(self, message: Message) -> bool | None:
-        """Discard a message that its source node sent before the marker. The old node buffers such messages."""
+        """Discard a message if it comes from a node whose marker has not arrived.
+
+        The old node buffers such messages.
+        """
         source = self._migrations.source.node
         return False if source and not source & self._marked else None
 
@@ -123,7 +127,8 @@ class IncomingMigration:
                 self.fail(gone if reply is None else error_of(reply))
             self._origin.forget()
         elif reply.flags & kinds.MORE:
-            # Not an attribute, because that reference cycle would keep the session alive until garbage collection.
+            # This table is not kept in an attribute, because its bound methods would form a reference cycle that keeps
+            # the session alive until garbage collection.
             steps: dict[int, Callable[[Message], object]] = {
                 messages.ENTER: self._on_initial_state, messages.KEPT: self._on_chunk,
                 messages.LEFT: self._on_final_state,
@@ -141,8 +146,9 @@ class IncomingMigration:
     def _on_initial_state(self, reply: Message) -> None:
         """Handle the session's initial state from the old node.
 
-        This node catches up with the shared histories before it creates the session, because the old node is
-        responsible for delivering the earlier publications.
+        This node may be behind in delivering the publications of a history that all nodes share. It catches up before
+        it creates the session, because the old node is responsible for delivering those earlier publications to the
+        session.
         """
         entering = messages.read(reply, messages.InitialState)
         self._migrations.catch_up((each.name for each in entering.subscriptions), partial(self._enter, entering))
@@ -172,7 +178,8 @@ class IncomingMigration:
             self._remote_nodes.when_told(known)
 
         def known() -> None:
-            # Not earlier: on a congested link, the old node could release the session without knowing where it is.
+            # The other nodes must know about the session before this marker is sent. Otherwise, on a congested link,
+            # the old node could release the session without knowing where it is.
             if self._done is not None and self.name:
                 self._send_marker(session, presence.linked(self._migrations))
             self._ask_for_marks()
@@ -362,8 +369,9 @@ def _close(migrations: MigrationManager, session: Session | None, reply: Message
 def _deduplication_key(message: Message) -> tuple[object, ...] | None:
     """Return a key for detecting a duplicate of ``message``.
 
-    Duplicates are possible only if both the old and the new node could have buffered the message. That applies to
-    messages that each node generates itself, from a shared history or from the cluster directory.
+    Duplicates are possible only if both the old and the new node could have buffered the message. Markers prevent this
+    for messages from other nodes, but not for messages that each node generates itself. Those are the events from a
+    shared history, and the ``occupied`` and ``vacated`` notifications.
     """
     if message.kind == kinds.EVENT and message.get(kinds.OFFSET) is not None:
         return message.name, message.get(kinds.EPOCH), message.get(kinds.OFFSET)

@@ -6,9 +6,10 @@ A resume request (a hello) can go stale during the search: the client may give u
 before this node notices. A stale request must not take the session back, so a session is never taken from a connection
 that sent a newer hello.
 
-The request between the nodes can be delayed too. A node whose session is connected therefore answers with a challenge,
-and the requesting node repeats the request if its client is still waiting. That proves that the hello was still wanted
-after the session's current connection was opened.
+The *takeover request*, with which this node asks the old node for the session, can be delayed too. If the session has a
+connected client, the old node therefore does not hand it over at once. It replies with a *challenge*, which contains
+the current time. This node then repeats the request with that time, provided that its own client is still waiting. The
+repeated request proves that this node's client was still waiting after the session's current connection was opened.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ log = Logger(namespace="relay.core.moves.fetching")
 FETCH_S: Final = 5.0
 """How long a client waits for its session to be fetched."""
 SETTLE_S: Final = 0.25
-"""How long after a session is resumed other nodes may not take it over.
+"""For this many seconds after a session is resumed, other nodes may not take it over.
 
-If a takeover request is delayed between nodes, the hello that caused it looks more recent than it is, although the
-client may have abandoned that connection. This period gives the requesting node time to notice that the connection is
-gone, so that it does not retry.
+If a takeover request is delayed between nodes, the hello that caused it looks more recent than it is. The client may
+already have abandoned the connection on which it sent that hello. The request is therefore rejected with a temporary
+error. By the time a retry could succeed, the requesting node has noticed that the connection is gone.
 """
 NOT_HERE: Final = "the session is not here"
 OVERTAKEN: Final = "the session has gone on over a later connection"
@@ -63,7 +64,7 @@ def is_confirmed(wanted: messages.TakeoverRequest, connection: Connection) -> bo
 
 
 class RecentResumes:
-    """Records the hello and welcome times of recently resumed sessions, to detect stale resume attempts."""
+    """Records when recently resumed sessions were requested and resumed, to detect stale resume attempts."""
 
     def __init__(self, wheel: TimerWheel) -> None:
         self._wheel = wheel
@@ -129,8 +130,8 @@ class SessionLookup:
         """Locate the session.
 
         Returns:
-            A node bitmask that identifies the remote node with the session, 0 if no other node has it, or -1 if it is
-            migrating to or from this node.
+            The bit of the remote node that has the session. The result is 0 if no other node has the session, and -1 if
+            the session is migrating to or from this node.
         """
         here = self._migrations.here(self._wanted)
         if here is not None:
@@ -164,7 +165,7 @@ class SessionLookup:
             migrations.arriving[name] = IncomingMigration(migrations, node, wanted, self._on_migrated)
 
     def _leave_queue(self) -> None:
-        """Leave the queue, because a migration slot is free or the timeout has expired."""
+        """Stop waiting, because another migration may now start or the wait has timed out."""
         self._migrations.in_line.pop(self).cancel()
         self.proceed()
 

@@ -62,9 +62,9 @@ class MigrationManager:
         self.source = source
         self.prefix = prefix
         self.gone: dict[str, dict[str, OutgoingMigration]] = {}
-        """Departed sessions whose calls are still being forwarded, by session ID and migration name."""
+        """The outgoing migrations that are still forwarding calls, by session ID and then by migration name."""
         self.dialects: dict[Session, str] = {}
-        """The protocol of each session that can be looked up and migrated by device."""
+        """The client protocol of each session that other nodes can request by its device name."""
         self.listing: dict[tuple[str, str], list[Callable[[], object]]] = {}
         """Callbacks waiting for a channel's member list, by realm and channel (see ``presence``)."""
         self.came = self.went = 0
@@ -74,7 +74,7 @@ class MigrationManager:
         self._numbers = count(1)
         self.arriving: dict[str, IncomingMigration] = {}
         self.in_line: OrderedDict[SessionLookup, TimerEntry] = OrderedDict()
-        """Lookups waiting for a free migration slot, each with its timeout."""
+        """The lookups that are waiting because too many migrations are in progress, each with its timeout."""
         self._handing_over: ShutdownHandover | None = None
         self._catch_up: Callable[[CaughtUp], object] | None = None
 
@@ -90,10 +90,11 @@ class MigrationManager:
         return len(self.arriving) >= self.hub.config.limits.moving_sessions_max
 
     def share(self, catch_up: Callable[[CaughtUp], object]) -> None:
-        """Register ``catch_up``, the function that waits for this node to catch up with shared histories.
+        """Set the function that waits for this node to catch up with the histories that all nodes share.
 
-        This node has caught up once it has delivered every publication that any node had delivered before the call.
-        ``catch_up`` then calls back with True. It calls back with False if it cannot confirm this soon.
+        This node has caught up once it has delivered every publication that any node had delivered when ``catch_up``
+        was called. ``catch_up`` then calls its callback with True. If it cannot confirm within a short time that the
+        node has caught up, it calls the callback with False.
         """
         self._catch_up = catch_up
 
@@ -169,7 +170,7 @@ class MigrationManager:
         return leaving.stop
 
     def movable(self, session: Session) -> bool:
-        """Return whether a session can migrate. Consumers of node-local queues cannot."""
+        """Return whether a session can migrate. It cannot if it consumes a queue that exists only on this node."""
         queues = self.router.queues
         alone = queues.clients is None and queues.hosted.consumes(session)
         known = session.secret_hash if session.memory is None else session in self.dialects
@@ -228,7 +229,7 @@ class MigrationManager:
         return self.remote_nodes.find("-", Target(internode.ALL))
 
     def has_heirs(self) -> bool:
-        """Return whether any other node can take over this node's sessions. Its own workers do not count."""
+        """Return whether any other node can take over this node's sessions. This node's other workers do not count."""
         own = internode.node_of(self.remote_nodes.node)
         return any(each.bit and internode.node_of(each.node) != own for each in self.remote_nodes.others())
 
@@ -285,4 +286,4 @@ class MigrationManager:
 
 
 def _nothing(session: Session | None) -> None:
-    """Do nothing: an offered session just waits for its client."""
+    """Do nothing. A session that was accepted from a stopping node simply waits here for its client."""

@@ -51,14 +51,17 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
     """Asks a node to hand over a session, identified either by ID and secret or by device.
 
     Attributes:
-        secret: The hash of the client's resume secret. Empty if the old node offered the session.
+        secret: The hash of the client's resume secret. It is empty if the old node is stopping and has offered the
+            session to this node.
         received: The number of frames that the client has received.
         device: The realm, user and device, which the requesting node has authenticated.
         move: The unique name of this migration attempt.
         waited_s: The age of the client's hello.
         given_up: Whether to close the session instead, because its client is starting a new one.
-        confirms: Whether the requesting node repeats the request when it is challenged (see ``lookup``).
-        challenged_s: The time in the challenge that this request answers, by the clock of the node that sent it.
+        confirms: Whether the requesting node supports challenges. A challenge asks it to repeat the request, to confirm
+            that its client is still waiting (see ``lookup``).
+        challenged_s: If this request answers a challenge, the time that the challenge contained. It was measured on the
+            clock of the challenging node.
     """
 
     session: str = ""
@@ -73,7 +76,7 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
 
     @property
     def exact(self) -> bool:
-        """Whether to refuse migrating from or to a node whose histories are lagging."""
+        """Whether the migration must fail if either node is behind in delivering the shared histories."""
         return self.waited_s < EXACT_S
 
     @property
@@ -86,8 +89,9 @@ class SubscriptionRecord(msgspec.Struct, frozen=True):
     """One of the session's subscriptions.
 
     Attributes:
-        ends_at: The expiry of its token in Unix seconds. Older nodes send and read only this.
-        token: The identity in its token, if it has one.
+        ends_at: The expiry of the subscription's token in Unix seconds. Older nodes use this field instead of
+            ``token``.
+        token: The identity in the subscription's token, or None if it was made without a token.
     """
 
     name: str
@@ -136,7 +140,11 @@ class InitialState(msgspec.Struct, frozen=True):
 
 
 class WillRecord(msgspec.Struct, frozen=True):
-    """A serializable will. ``at_s`` is a delay or a Unix time, or None to publish when the session ends."""
+    """A serializable last-will message.
+
+    ``at_s`` is a Unix time if the will is already waiting to be published, and otherwise a delay. None means that the
+    will is published when the session ends.
+    """
 
     at_s: float | None
     frame: bytes
@@ -156,15 +164,16 @@ class FinalState(msgspec.Struct, frozen=True):
 
     Attributes:
         kept: The number of messages in the resume buffer.
-        calls: The seqs of the session's own pending calls.
-        pending: The seq and frame number of each call that it must answer.
+        calls: The sequence numbers of the pending calls that the session has made.
+        pending: The sequence number and frame number of each call that the session must answer.
         window_s: The remaining resume window.
         memory: The protocol adapter's state.
-        seen: The member lists that the session has seen.
+        seen: The members of each channel whose presence the session watches, as its client knows them.
         clears: Whether a ``CLEAR`` step follows.
-        positions: The epoch and offset up to which each subscription has been sent its shared history.
+        positions: For each subscription to a shared history, the epoch and offset of the last event sent.
         lagging: Whether the old node could not confirm that it was up to date with the shared histories.
-        announced: The number of the session's latest announcement (see ``fences``), or 0 if it needed none.
+        announced: The number with which the session's location was last announced to all nodes (see ``fences``), or 0
+            if it has never been announced.
     """
 
     sent: int

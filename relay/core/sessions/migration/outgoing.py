@@ -1,8 +1,8 @@
 """The sending side of a session migration.
 
 The old node finishes the client's outstanding requests and sends the session's initial state. It then waits for a
-marker from every node. A marker divides a node's messages in two: the old node buffers those sent before it, and the
-new node those sent after it.
+marker from every node. Each node sends its marker to both the old node and the new node. The old node buffers the
+messages that precede the marker, and the new node buffers those that follow it.
 
 Once all markers have arrived, the old node sends the final state and the resume buffer. It then forwards replies and
 cancellations until the session's in-flight calls have finished.
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 LOOK_S: Final = 0.02
 """The poll interval for conditions that have no callback."""
 LEAVE_S: Final = 2.0
-"""The timeout for leaving. Messages from a node that has not sent its marker by then may be lost."""
+"""How long the old node waits for markers. Messages from a node that has not sent its marker by then may be lost."""
 OVER_S: Final = 0.25
 """The poll interval for the in-flight calls of a session that has left."""
 
@@ -85,14 +85,14 @@ class OutgoingMigration:
         self._marked = 0
         self._started = False
         self._missed: list[Message] = []
-        """Messages received after their node's marker, kept in case the migration fails."""
+        """The messages that arrived after their source node's marker. They are needed only if the migration fails."""
         self._missed_bytes = 0
         self._ticket = 0
         self._done = False
         self._linked = presence.NOT_YET
         """The nodes that the new node is linked to (``presence.linked``)."""
         self._members: list[tuple[Subscription, Member]] = []
-        """The session's presence entries, kept until it has arrived."""
+        """The session's entries in presence member lists, which are kept until it has arrived at the new node."""
         self._until_s = migrations.hub.clock.seconds() + LEAVE_S
         session.moving = self
         self._window_s = migrations.sessions.stored.left_s(session)
@@ -114,7 +114,7 @@ class OutgoingMigration:
         return self.gone
 
     def misses(self, message: Message) -> bool | None:
-        """Set aside a message that its source node sent after the marker. The new node buffers such messages."""
+        """Set a message aside if it comes from a node whose marker has arrived. The new node buffers such messages."""
         if self.gone:
             return self.sends(message)
         if self._migrations.source.node & self._marked:
@@ -297,8 +297,8 @@ class OutgoingMigration:
     def _unstore(self) -> None:
         """Delete this node's stored copy of the session.
 
-        Either the session has arrived at the new node, or it never will. A replicated copy stays until that node has
-        replaced it.
+        This is called when the session has arrived at the new node, or when it is clear that it never will. If the copy
+        is in the cluster's replicated store, it stays there until the new node has replaced it.
         """
         if self._migrations.sessions.stored.replicated is not None:
             self._migrations.sessions.stored.replicated.release(self.session)
@@ -320,7 +320,7 @@ class OutgoingMigration:
         return bool(session.calls or session.pending) or session in router.behind.lines or session in router.held
 
     def _finish_when_idle(self) -> None:
-        """Finish the migration once nothing is in flight and the linger period has passed."""
+        """Finish the migration once nothing is in flight and at least ``LINGER_S`` seconds have passed."""
         session = self.session
         if self._done:
             return

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
     from relay.interfaces import IRemoteNodes
 
 LINGER_S: Final = 5.0
-"""The minimum time for which replies are forwarded. A request may be waiting for unresponsive nodes."""
+"""The minimum time for which the old node forwards replies to a session that has left.
+
+A reply can be this late if the request is waiting for nodes that do not respond.
+"""
 
 Tell = Callable[[Message], object]
 
@@ -146,7 +149,7 @@ class PreviousNode:
             self.leave()
 
     def leave(self) -> None:
-        """Release the old node."""
+        """Tell the old node that it can forget the session."""
         if not self.lost:
             self.lost = True
             self._stop()

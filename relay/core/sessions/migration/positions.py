@@ -1,8 +1,9 @@
 """Continues a migrated session's history subscriptions exactly where its old node stopped.
 
-Each node delivers a shared history at its own pace, so the new node may be ahead of the old one or behind it. The old
-node therefore reports each subscription's position. The new node skips what the session already has, and reads what it
-lacks from the history (``relay.core.channels.continuity``).
+When all nodes share a channel's history, each node delivers the events at its own pace. The new node may therefore be
+ahead of the old node or behind it. The old node reports the *position* of each subscription: the epoch and offset of
+the last event sent. The new node skips the events that the session already has, and reads any missing events from the
+history (``relay.core.channels.continuity``).
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def of(session: Session) -> dict[str, Position]:
 
 
 class Continuation:
-    """Joins the events that the new node has buffered to the positions that the old node reported."""
+    """Selects the events buffered on the new node that directly follow the positions reported by the old node."""
 
     def __init__(self, positions: dict[str, Position], buffered: Iterable[Message]) -> None:
         self._end = dict(positions)
@@ -47,7 +48,8 @@ class Continuation:
         """Set the arrived session's positions, and start filling any gaps.
 
         Args:
-            unsure: Whether either node was lagging, so that there may be a gap that no event has revealed yet.
+            unsure: Whether either node was behind in delivering the histories. If so, events may be missing even though
+                the offsets show no gap yet.
         """
         for name, end in self._end.items():
             subscription = session.subscriptions.get(name)

@@ -7,8 +7,8 @@ The two member lists are usually equal, because presence events follow the sessi
 a third node has failed, or is linked to only one of the two nodes.
 
 The new node loads the member lists (``prepare``) before any node sends its marker, the message that switches delivery
-to the new node. This lets it recognize members that are only migrating, and work out which members left when a node
-fails.
+to the new node. It needs the lists for two things: to distinguish migrating members from those that really join or
+leave, and to work out which members have left when a node fails.
 """
 
 from __future__ import annotations
@@ -32,13 +32,19 @@ if TYPE_CHECKING:
 Known = dict[str, Member]
 """A channel's members, by the key used in member lists and presence events."""
 NOT_YET: Final = "not yet"
-"""Sent by the new node instead of the result of ``linked`` until ``prepare`` has finished."""
+"""The text that the new node sends in its marker while it is still loading the member lists.
+
+After ``prepare`` has finished, it sends the result of ``linked`` instead.
+"""
 SEEN_BYTES_MAX: Final = 131_072
 """The limit on the total size of the member lists sent to the new node."""
 
 
 def linked(migrations: MigrationManager) -> str:
-    """List this node and the nodes whose members it knows. Nodes with the same view return the same string."""
+    """Return a string that lists this node and the other nodes whose channel members it knows.
+
+    Two nodes return the same string if they know the members of the same nodes.
+    """
     remote_nodes = migrations.remote_nodes
     known = (each.node for each in remote_nodes.others() if each.bit and not each.unlisted)
     return " ".join(map(str, sorted((remote_nodes.node, *known))))
@@ -77,8 +83,9 @@ def prepare(migrations: MigrationManager, session: Session, then: Callable[[], o
 def seen(migrations: MigrationManager, session: Session, withheld: Sequence[Message]) -> dict[str, Members]:
     """Return the member lists that a departing session has seen, by channel.
 
-    ``withheld`` holds the messages that were left for the new node to deliver. This node's lists already reflect the
-    presence events among them, but the session has not seen those, and the new node may never receive them.
+    ``withheld`` contains the messages that this node did not pass to the session, because the new node was expected to
+    deliver them. The presence events among them have already changed this node's member lists. Those changes are undone
+    in the result, because the session has not seen the events and the new node may never receive them.
     """
     remote_nodes, presence = migrations.remote_nodes, migrations.router.presence
     found: dict[str, Members] = {}

@@ -69,7 +69,8 @@ def is_remote_member(migrations: MigrationManager, session: Session, name: str, 
 def never_came(migrations: MigrationManager, session: Session) -> None:
     """Tell local watchers that a session has left, after its migration to this node failed.
 
-    While the session appeared to be on this node, any ``left`` events for it from other nodes were suppressed.
+    During the migration, the session appeared to be on this node. Any ``left`` events for it from other nodes were
+    therefore suppressed, and the watchers still believe that it is present.
     """
     presence = migrations.router.presence
     for each, member in () if session.asleep else presence.told(session):
@@ -96,7 +97,10 @@ def waits(migrations: MigrationManager, session: Session, window_s: float) -> No
 
 
 def _announce_move(migrations: MigrationManager, session: Session, subscription: Subscription, kind: int) -> None:
-    """Report that a member has migrated. The nodes that watch the channel track which node each member is on."""
+    """Tell the nodes that watch a channel that one of its members has migrated.
+
+    Those nodes keep track of which node each member is on.
+    """
     name, hub = subscription.channel.name, migrations.hub
     if name.startswith("$") or hub.remote_nodes is None:
         return
