@@ -66,7 +66,7 @@ class Channels:
         histories.continuity.on_gap.append(self._fill_gap)
 
     def _fill_gap(self, session: Session, subscription: Subscription, position: Position) -> None:
-        """Send a subscription what its channel's history has after ``position``."""
+        """Read the events after ``position`` from the channel's history, and send them to the subscription."""
         plan = self._histories.plan(subscription.channel.name)
         if plan is not None:
             Recovery(self._histories, self._read_slots, self.part, plan, session, subscription, 0, dict).fill(position)
@@ -157,7 +157,12 @@ class Channels:
         return reached
 
     def _event(self, rule: ChannelRule, message: Message, publisher: Session | None) -> tuple[Message, Session | None]:
-        """Build the event for a publication. Also return the publisher if it must not get an echo."""
+        """Build the event that subscribers receive for a publication.
+
+        Returns:
+            The event, and the session to skip when delivering it. That is the publisher if it must not receive its own
+            event, and otherwise None.
+        """
         hub = self._hub
         fields = hub.forwarded(message.fields, FORWARDED_IN_EVENTS, publisher)
         if fields is not None and kinds.TTL_MS in fields:
@@ -240,7 +245,8 @@ class Channels:
         recovers: bool, prefix: str, permit: SubscriptionGrant | None,
     ) -> None:  # fmt: skip
         """Subscribe, then reply once the other nodes have learned of the subscription and reported their members."""
-        # An MQTT client may repeat a subscription at any time, and has no way to recover what it would miss meanwhile.
+        # An MQTT client may subscribe again to a channel that it already receives. It cannot request missed events, so
+        # none may be lost while the new request is handled.
         renewed = plan is not None and session.placed and not recovers and receives(session, name)
         channel = self.join(session, name, options, prefix)
         others: list[Others] = []
@@ -450,11 +456,13 @@ def _without_history(rule: ChannelRule) -> ChannelRule:
 
 
 def check_info(info: Any, bytes_max: int) -> msgspec.Raw:
-    """Encode a member's ``info`` as JSON for storage, since decoded objects take up to 20 times more memory.
+    """Validate a member's ``info`` and return it encoded as JSON.
+
+    It is kept in this form because the decoded objects would take up to 20 times more memory.
 
     Raises:
         BadBody: If the value cannot be represented in JSON, which is possible with MessagePack clients.
-        LimitExceeded: If it is larger than ``bytes_max``.
+        LimitExceeded: If the JSON is larger than ``bytes_max``.
     """
     try:
         written = msgspec.json.encode(info)

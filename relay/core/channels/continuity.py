@@ -1,15 +1,19 @@
-"""Keeps the events of a cluster's shared histories consecutive for every subscriber.
+"""Ensures that subscribers receive the events of a cluster-wide history in order and without gaps.
 
 A node can receive a publication late or not at all, for example when the leader of an in-memory history changes while a
-link is stalled. A session can also migrate between two nodes of which one lags. Every event is therefore compared with
-the position that its subscribers have reached:
+link is stalled. A session can also migrate to a node that is ahead of its old node, or behind it.
+
+Every event is therefore compared with the *position* of its subscribers, which is the epoch and offset of the last
+event that they received. (Offsets number the events of a history, and the epoch changes if the history is lost.)
 
     at or before the position          dropped
     the next offset                    delivered
-    a later offset, or another epoch   the subscription reads on from its position in the history (``recovery``)
+    a later offset, or another epoch   the missing events are first read from the history (``recovery``)
 
-A subscription's position is normally that of its channel. It has its own while it is ahead of this node's deliveries.
-Pattern subscriptions have no position, so they never receive late events but can miss some.
+A subscription normally shares the position of its channel. It has a separate position only while it is ahead of the
+events that this node has delivered, for example just after reading the history.
+
+Pattern subscriptions have no position. Late events are dropped for them too, but gaps are not filled.
 """
 
 from __future__ import annotations
@@ -24,7 +28,10 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 RECENT_MAX: Final = 10_000
-"""The number of positions remembered for channels without subscribers by name. They are cleared when it is reached."""
+"""The number of positions to remember for channels that have no direct subscribers.
+
+Such a channel may still have pattern subscribers. The table is cleared when it is full.
+"""
 
 OnGap = Callable[["Session", "Subscription", "Position"], object]
 
@@ -35,7 +42,7 @@ def follows(position: Position, epoch: str, offset: int) -> bool:
 
 
 def position_of(subscription: Subscription) -> Position | None:
-    """Return how far a subscription has been sent its channel's history, or None if that is not tracked."""
+    """Return the position of the last event sent to a subscription, or None if it is not tracked."""
     if subscription.recovery is not None:
         return subscription.recovery.position
     if subscription.behind:
@@ -44,7 +51,7 @@ def position_of(subscription: Subscription) -> Position | None:
 
 
 def continue_from(session: Session, subscription: Subscription, position: Position) -> None:
-    """Make ``position`` the last publication that a live subscription has received."""
+    """Record that a live subscription has received all publications up to and including ``position``."""
     channel = subscription.channel
     if channel.position is None and not position[1]:
         channel.position = position
@@ -56,7 +63,8 @@ class Continuity:
     """Checks publications against the positions of their local subscribers.
 
     Attributes:
-        on_gap: Called with a subscription and its position if the next event does not follow that position.
+        on_gap: The callbacks to run when a subscription has missed events. They receive the session, the subscription
+            and its position.
     """
 
     def __init__(self) -> None:

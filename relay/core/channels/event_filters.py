@@ -2,12 +2,16 @@
 
     plain           receives every event
     recovering      receives none yet; its ``Recovery`` buffers them until the missed events are sent
-    behind          receives events after an offset, because recovery already sent the earlier ones
+    behind          receives only events after an offset, because recovery already sent the earlier ones
     tags            receives events that have all the given tags
     skip_own        receives events that the session did not publish itself
-    max_rate        receives a limited number per second; with ``latest``, the newest per conflation key waits
+    max_rate        receives at most this many events per second
 
-``Realm.selective`` counts the subscriptions that are not plain. While it is zero, no filtering is done.
+The table lists the states and options that a subscription can have. A subscription that is not plain is called
+*selective*. ``Realm.selective`` counts these subscriptions, and no filtering is done while it is zero.
+
+With the ``latest`` option, events that exceed ``max_rate`` are delayed rather than dropped. A delayed event is replaced
+by a newer event with the same conflation key.
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ EARLY: Final = 0.1
 This tolerates timing jitter when a publisher sends at exactly ``max_rate``.
 """
 WAIT_S_MAX: Final = 3600.0
-"""The longest timer for a rate-limited event. With a tiny ``max_rate``, the true wait could overflow."""
+"""The longest delay for a rate-limit timer. With a tiny ``max_rate``, the exact delay could overflow the timer."""
 
 
 def check_options(options: SubscribeOptions, tags_max: int, tag_bytes_max: int) -> None:
@@ -121,7 +125,10 @@ class EventFilter:
         return max(1.0, self._rate * BURST_S)
 
     def takes(self, event: Message, policy: str | None) -> bool:
-        """Return whether to deliver ``event`` now. With ``latest``, an event over the rate is queued instead."""
+        """Return whether to deliver ``event`` now.
+
+        If the ``latest`` option is set, an event that exceeds the rate is queued for later delivery.
+        """
         if (self._tags and not has_tags(event, self._tags)) or (self._skip_own and is_from(event, self._session)):
             return False
         if not self._rate:

@@ -4,6 +4,9 @@
                               └─ durable: one batch per reactor iteration ─▶ store ─▶ synced ─▶ done
     done ─▶ event with offset and epoch ─▶ deliver ─▶ reply to the publisher          in offset order
 
+Each stored publication gets an *offset*, which is its number in the history. The *epoch* identifies the history itself,
+and changes whenever publications may have been lost.
+
 On a durable channel, no event or reply is sent until the store has confirmed the write. A publication that repeats an
 idempotency key is answered with the original's offset and is not delivered again. An error's ``outcome`` indicates
 whether the publication may have been stored anyway.
@@ -62,13 +65,14 @@ class HistoryPolicy:
         self.options = options
         self.store: IHistory | None = None
         self.keep: Callable[[str, Message, int, Retention], None] | None = None
-        """The store's fast append method. It is set only if the store accepts event objects and the channel's rule does
-        not modify events.
+        """The store's fast append method, or None.
+
+        It is set only if the store accepts event objects and the channel's rule does not modify events.
         """
         self.runs: IRunHistory | None = None
-        """The store, if it accepts several frames in one record."""
+        """The store if it can write several publications as one record, and otherwise None."""
         self.durable = apart or options.kind != "memory"
-        """Whether writes are asynchronous, so that delivery has to wait for them."""
+        """Whether the store writes asynchronously, so that delivery has to wait until a write has finished."""
         self.shared = False
         """Whether all nodes share one history.
 
@@ -107,19 +111,19 @@ class HistoryManager:
     """Stores and delivers publications on channels with history. There is one per node.
 
     Args:
-        memory: Returns the in-memory store. Like ``durable`` and ``shared``, it is called on first use, and is None or
-            returns None if there is no such store.
+        memory: A function that returns the in-memory store. It is called when the store is first needed. If the node
+            has no such store, either pass None or return None. The same applies to ``durable`` and ``shared``.
         durable: Returns the durable store.
-        node: This node's name, used by ``beginning``.
-        start: Identifies this run of the node, used by ``beginning``.
+        node: This node's name. It is part of the epoch of an empty durable history.
+        start: An ID that changes when the node restarts. It is part of the epoch of an empty in-memory history.
         shared: Returns the Redis store.
-        apart: Whether the in-memory store is in another process, and so is asynchronous too.
+        apart: Whether the in-memory store is in another process, which makes its writes asynchronous.
 
     Attributes:
         last_values: The node's last values, including those of channels with history.
         groups: The node's shared subscriptions.
         continuity: Detects late and missing publications of shared histories.
-        recent: The shared channels that had publications recently.
+        recent: The channels with a cluster-wide history that had publications recently.
     """
 
     def __init__(
@@ -182,7 +186,8 @@ class HistoryManager:
     def beginning(self, plan: HistoryPolicy, page: HistoryResult) -> str:
         """Return the epoch to report for an empty history.
 
-        An epoch identifies an unbroken run of a history. It changes whenever publications may have been lost.
+        An epoch identifies a history whose offsets are consecutive. It changes whenever publications may have been
+        lost.
         """
         beginning = self._empty_epochs[plan.options.kind]
         return f"{beginning}.{page.forgotten}" if page.forgotten else beginning
@@ -219,11 +224,11 @@ class HistoryManager:
             event: The event for subscribers.
             message: The original request.
             skip: A session that must not receive the event.
-            arrived: Whether it came from another node, and so must not be forwarded.
+            arrived: Whether the publication came from another node. If so, it is not forwarded.
 
         Returns:
-            The number of sessions reached. If the write is asynchronous, this is a Deferred when there is no
-            ``publisher``, and 0 when there is one.
+            The number of sessions reached. If the write is asynchronous, that number is not known yet. The result is
+            then a Deferred if ``publisher`` is None, and otherwise 0.
 
         Raises:
             RelayError: If the publication is rejected.
@@ -430,8 +435,12 @@ class HistoryManager:
         """Disconnect local subscribers after this node has missed publications from a shared history.
 
         This happens when the node lags or loses its connection to the store. The clients then reconnect and recover the
-        missing events. A persistent session would lose its waiting messages that way, so it is sent the missing events
-        from the history instead. ``has(realm, channel)`` returns whether a channel is affected.
+        missing events. A persistent session is not closed, because it would lose the messages that are buffered for it.
+        It is sent the missing events from the history instead.
+
+        Args:
+            has: Called with a realm and a channel name. Returns whether the channel is affected.
+            kind: The kind of history that is affected.
         """
         for name, realm in self._hub.realms.items():
             for channel in realm.channels.values():

@@ -4,8 +4,8 @@
     ◀ reply more   one per publication: its body, codec and fields, with ``offset``, ``epoch``, ``accepted_at``
     ◀ reply        {epoch, first, last, next}; pass a non-zero ``next`` as ``after`` (backwards: ``before``)
 
-A page is limited by ``history.page_messages_max`` and ``page_bytes_max``. Pagination keeps both the node and a slow
-reader from buffering more than one page. Reading a history requires permission to subscribe to the channel.
+A page is limited by ``history.page_messages_max`` and ``page_bytes_max``. The node therefore never has to buffer more
+than one page for a slow reader. Reading a history requires permission to subscribe to the channel.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@
     last_values {after, limit} ◀ reply more   one per value, sorted by name: its ``name``, body and fields
                                ◀ reply        {next}; if not empty, pass it as ``after`` to get the next page
 
-Reading last values requires permission to subscribe to the channel or pattern. Each page is sent only after the peer
-has consumed the previous one.
+Reading last values requires permission to subscribe to the channel or pattern. Each page is sent only after the client
+has read the previous page.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ LISTED_S: Final = 10.0
 class LastValueReplay:
     """Sends last values to a new subscription, page by page. Call ``begin`` after sending the subscribe reply.
 
-    The subscription is already live when this is created, so values that change afterwards are skipped.
+    The subscription is already receiving live events when this object is created. A value that changes afterwards
+    reaches the client as a live event, so it is skipped here.
     """
 
     def __init__(
@@ -142,7 +143,9 @@ class LastValueRequestHandler:
         return answer
 
     def _sorted_names(self, realm: str, pattern: str, after: str) -> list[str]:
-        """Return the matching names, sorted. They are cached between pages, because sorting a million takes a second.
+        """Return the sorted names of the matching channels.
+
+        The list is cached between pages, because sorting a million names takes a second.
         """
         now = self._hub.clock.seconds()
         if not after or not self._names or self._names_of != (realm, pattern) or now >= self._names_until:

@@ -7,12 +7,13 @@ A value is written at the end of the reactor iteration if its publisher is waiti
 ``WRITE_S``. Publishing an empty body deletes the last value. A value that is restricted to certain receivers stays in
 memory, because the restriction cannot be stored.
 
-The table also holds the last values of channels with history, so that patterns find them. Those values are stored with
-the history, so the table does not write them to disk. If one does not fit in the table, its publication still succeeds.
+The table also holds the last values of channels with history, so that a lookup by pattern finds them. Those values are
+stored with the history, so the table does not write them to disk. If such a value does not fit in the table, its
+publication still succeeds.
 
 Every change is numbered. A new subscriber starts receiving live publications immediately. It is then sent the stored
-values, except those that changed after it subscribed, which it has already received live. Nothing is missed or
-duplicated, and the table can keep changing while a slow reader consumes a million values.
+values. Values that changed after it subscribed are skipped, because it has already received them live. Nothing is
+missed or duplicated, and the table can keep changing while a slow reader consumes a million values.
 """
 
 from __future__ import annotations
@@ -46,13 +47,16 @@ if TYPE_CHECKING:
 log = Logger()
 
 WRITE_S: Final = 1.0
-"""The write delay when no publisher is waiting. Only the newest value of a busy channel gets written."""
+"""The delay before a value is written if no publisher is waiting for confirmation.
+
+If a channel's value changes several times during the delay, only the newest value is written.
+"""
 VALUE_BYTES: Final = 384
 """The estimated memory cost of an entry, excluding its message and name."""
 SWEPT_MAX: Final = 10_000
 """The maximum number of expired values removed by one sweep."""
 ENDS_SPARE: Final = 1000
-"""How far the expiry heap may outgrow the number of values before its obsolete entries are purged."""
+"""Obsolete entries are purged from the expiry heap once it has this many more entries than there are values."""
 TTL_MS_MAX: Final = 100 * 366 * 24 * 3600 * 1000
 """TTLs are capped at a century, so that the expiry time fits in 63 bits."""
 
@@ -95,9 +99,9 @@ class LastValueCache:
         self.store: ILastValues | None = None
         self._shared_bytes_max = 0
         self.unconfirmed: dict[tuple[str, str], float] | None = None
-        """For each value that was published but has not appeared in the cluster's log, when it was published.
+        """The publication time of each value that has not yet appeared in the cluster's Raft log, by realm and channel.
 
-        It is None unless this process compares its values with the log.
+        It is None unless this process checks its values against that log (see ``replicated_last_values``).
         """
         self.changes = 0
         """The number of changes so far."""
@@ -161,8 +165,8 @@ class LastValueCache:
         """Load the values in ``store`` and use it from now on. Call this before accepting clients.
 
         Args:
-            shared_bytes_max: If non-zero, the store is shared by a cluster and this is its size limit for a value. Each
-                node then writes only the values that its own clients publish.
+            shared_bytes_max: For a store that a cluster shares, the maximum size of a value. Otherwise 0. With a shared
+                store, each node writes only the values that its own clients publish.
         """
         self.store, self._shared_bytes_max = store, shared_bytes_max
         now_ms = int(self._hub.wall() * 1000)
@@ -288,7 +292,7 @@ class LastValueCache:
         self.store.keep(batch, done)
 
     def when_stored(self, session: Session, message: Message, answer: Done) -> Done:
-        """Return a callback that calls ``answer`` only after the value just published is on disk."""
+        """Wrap the callback ``answer`` so that it is not called until the value that was just published is on disk."""
         tallies: list[DeliveryTally] = []
         stored: list[errors.RelayError | None] = []
 

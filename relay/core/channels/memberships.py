@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Memberships:
-    """A node's user-level subscriptions. Its length is their total number."""
+    """A node's user-level subscriptions. ``len()`` returns their total number."""
 
     def __init__(self, hub: Hub, channels: Channels) -> None:
         self._hub = hub

@@ -10,8 +10,9 @@ channels. Any subscriber that sets the ``presence`` option is a watcher and rece
 A member that returns within the grace period (``presence_grace``) is treated as never having left. Applying the events
 to the initial member list always gives the current list.
 
-In a cluster, the members of all nodes count, and each node notifies its own watchers. ``joined`` and ``left`` come from
-the member's node, while each node detects ``occupied`` and ``vacated`` itself (``IRemoteNodes.occupied``).
+In a cluster, member lists include the members on all nodes, and each node notifies its own watchers. ``joined`` and
+``left`` come from the member's node, while each node detects ``occupied`` and ``vacated`` itself
+(``IRemoteNodes.occupied``).
 """
 
 from __future__ import annotations
@@ -154,7 +155,8 @@ class Presence:
         # Fast path: there are no watchers.
         if self._unwatched(channel, session.realm) or not self._rule(name).presence:
             return
-        # The channel was never empty if a member was in its grace period, even one whose session was since rebound.
+        # If a member was in its grace period, the channel was never empty. That is so even if the member has since been
+        # bound to another user.
         if len(channel.members) - channel.asleep == 1 and not awaited:
             self.occupied(realm, name)
         self._announce(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
@@ -215,7 +217,7 @@ class Presence:
             self._announce(kinds.JOINED, name, session, member_of(session, subscription), session.sender)
 
     def told(self, session: Session) -> list[tuple[Subscription, Member]]:
-        """Return the session's memberships as watchers currently see them."""
+        """Return the session's entry in each channel's member list, together with the corresponding subscription."""
         return [
             (each, member_of(session, each))
             for each in session.subscriptions.values()
@@ -309,7 +311,7 @@ class Presence:
 
 
 def unsure_of(nodes: int, reply: Message) -> Message:
-    """Add the number of nodes that did not respond to ``reply``, and return it."""
+    """Add a field to ``reply`` with the number of nodes that did not respond, and return ``reply``."""
     if nodes:
         reply.fields = {kinds.UNSURE: nodes}
     return reply

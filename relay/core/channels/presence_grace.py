@@ -37,7 +37,7 @@ def away_for(reason: int) -> float:
 
 
 class AbsentMember(TimerEntry):
-    """A channel member in its grace period. ``member`` and ``sender`` are snapshots from when it left."""
+    """A channel member in its grace period. ``member`` and ``sender`` describe it as it was when it left."""
 
     __slots__ = ("_gone", "channel", "member", "sender", "session")
 
@@ -51,7 +51,7 @@ class AbsentMember(TimerEntry):
 
     @property
     def owner(self) -> tuple[str, str]:
-        """The user and device. An unbound session uses its unique session ID instead."""
+        """The member's user and device. If the session has no user, its session ID is used instead."""
         member = self.member
         return (member.user, member.device) if member.user else ("", member.session)
 

@@ -1,8 +1,9 @@
-"""Batches consecutive durable publications from one session to one channel, as collected by the C fast path.
+"""Stores a batch of durable publications that the C fast path has collected.
 
-The batch is checked, ordered and counted once, and is stored as one record (see ``IRunHistory``). Unless its events
-have to be delivered from here, the replies are sent without building them. The reference implementation is
-``HistoryManager.publish``, which gives the same guarantees and stores the same data.
+A batch consists of consecutive publications from one session to one channel. It is checked, ordered and counted as a
+whole, and is stored as one record (see ``IRunHistory``). Event objects are built only if they are needed, for example
+for delivery to local subscribers. The reference implementation is ``HistoryManager.publish``, which gives the same
+guarantees and stores the same data.
 """
 
 from __future__ import annotations
@@ -67,7 +68,10 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
 
 
 class PublishBatch:
-    """The context of a ``HistoryAppend`` from the fast path. ``size`` is the total size of its frames."""
+    """The state needed to acknowledge a batch once it is stored. It is kept in ``HistoryAppend.context``.
+
+    ``size`` is the total size of the batch's frames.
+    """
 
     __slots__ = ("plan", "publisher", "sender", "seqs", "size")
 

@@ -1,7 +1,8 @@
-"""Remembers which shared channels had publications recently.
+"""Remembers which channels with a cluster-wide history had publications recently.
 
-A history can be read only by channel name. When this node adopts a session that subscribes to a pattern, this table
-supplies the names of the channels in which the session may have missed something.
+When this node takes over a session from a failed node, it reads the events that the session missed from the histories.
+A history can be read only by channel name. If the session subscribes to a pattern, this table supplies the names of the
+matching channels.
 """
 
 from __future__ import annotations
@@ -11,9 +12,12 @@ from typing import Final
 from relay.wire.name_table import NameTable
 
 GENERATION_MAX: Final = 20_000
-"""The number of channels in one generation. The table holds the current generation and the previous one."""
+"""The number of channels after which a new table (generation) is started. Only the last two tables are kept."""
 SLACK_MS: Final = 60_000
-"""Allows for the publications that the store does not report individually, and for clock skew between nodes."""
+"""How much earlier than requested ``find`` starts looking.
+
+This allows for clock skew between nodes, and for publications that the store does not report individually.
+"""
 
 
 class _Entry:
@@ -31,7 +35,7 @@ class RecentChannels:
         self._current: dict[str, NameTable[_Entry]] = {}
         self._previous: dict[str, NameTable[_Entry]] = {}
         self._entries: dict[tuple[str, str], _Entry] = {}
-        """The entries of the current generation, for a lookup in one step."""
+        """The entries of the current generation by realm and channel, for fast lookup."""
 
     def published(self, realm: str, channel: str, at_ms: int) -> None:
         """Record a publication that was accepted at the Unix time ``at_ms``."""

@@ -9,13 +9,15 @@
                       ▼ caught up
            send the live events buffered since the last read, skipping duplicates ──▶ live
 
-The session is subscribed from the start, and ``event_filters.choose`` passes its live events to the recovery. Each read
-discards the events buffered so far, since the history has them. Memory use is therefore one page plus the events that
-arrive during one read, however many were missed.
+The session is subscribed from the start, and ``event_filters.choose`` passes its live events to the recovery. The
+recovery buffers these events, but discards them whenever it starts another read, since the history has them too.
+However many events the client missed, the recovery therefore needs memory only for one page and for the events that
+arrive during one read.
 
-The first read determines the reply's ``recovered`` flag. A later read may still fail to return the promised events,
-because the history was trimmed or the store failed. In that case, the session is closed with a reason that allows
-reconnecting. The client then retries from its current position and gets an accurate answer.
+The first read determines the reply's ``recovered`` flag, which promises the client all the events that it missed. A
+later read may still fail to return them, because the history was trimmed or the store failed. In that case, the session
+is closed with a reason that allows reconnecting. The client then retries from its current position and gets an accurate
+answer.
 
 The server also starts a recovery itself, to fill a gap in a live subscription (see ``continuity``). Such a recovery
 sends no reply, retries failed reads, and continues with the new epoch if the history was lost.
@@ -55,7 +57,7 @@ PEER_WAIT_S_MIN: Final = 0.002
 PEER_WAIT_S_MAX: Final = 0.128
 """The longest poll interval while waiting for a peer to consume a page."""
 FIRST_BYTES: Final = 65_536
-"""The first page is read even if this many bytes are still queued for the peer."""
+"""The first page is sent without waiting if no more than this many bytes are queued for the client."""
 RETRY_S: Final = 0.5
 """The delay before a failed read is repeated while a gap is being filled."""
 
@@ -63,8 +65,9 @@ RETRY_S: Final = 0.5
 class RecoveryLimiter:
     """Limits concurrent history reads to ``history.recoveries_max`` and queues the rest in order.
 
-    A reader joins the queue only after its client has consumed the previous page. Little replayed data is therefore
-    buffered at once, so it need not count towards the slow-consumer limit.
+    Each read in progress occupies one *read slot*. A reader asks for a slot only after its client has consumed the
+    previous page. Each client therefore has little replayed data buffered at any time, and that data can safely be
+    exempt from the slow-consumer limit.
     """
 
     def __init__(self, hub: Hub) -> None:
@@ -170,7 +173,7 @@ class Recovery:
 
     @property
     def position(self) -> Position | None:
-        """The last publication that the client has been sent, or None before the subscribe reply."""
+        """The position of the last event sent to the client, or None if the subscribe reply has not been sent."""
         return (self._epoch, self._position) if self._replied else None
 
     def fill(self, position: Position) -> None:
@@ -190,7 +193,8 @@ class Recovery:
     def begin(self, after: Callable[[Callable[[], None]], object]) -> None:
         """Start intercepting live events.
 
-        The first read starts once ``after`` has called back and a read slot is free.
+        ``after`` is called with a callback. The first read starts once that callback has been called and a read slot is
+        free.
         """
         self._subscription.recovery = self
         reconsider(self._session, self._subscription)
@@ -288,7 +292,8 @@ class Recovery:
     def _since_time(self, page: HistoryResult) -> None:
         found = page.publications
         first = found[0].offset if found else page.last + 1
-        # Only the presence of an older publication proves that none in the requested period was trimmed.
+        # Publications in the requested period may have been trimmed. That is ruled out only if nothing was ever
+        # trimmed, or if the history still has an older publication.
         whole = page.first <= 1 or first > page.first
         if whole and page.last + 1 - first <= self._hub.config.history.recovery_messages_max:
             self._reply(True, first - 1, page)
@@ -352,7 +357,8 @@ class Recovery:
             else:
                 self._fail(errors.Unavailable("the history was lost while it was read"))
             return
-        # Closing a stored session would also discard the messages that it still has.
+        # A failure would close the session, and a persistent session would then lose its buffered messages. Skip the
+        # trimmed events instead.
         skips = self.filling and self._session.stored is not None
         if self._position < page.last and page.first > self._position + 1 and not skips:
             self._fail(errors.Unavailable("the history was trimmed while it was read"))
@@ -403,7 +409,10 @@ class Recovery:
         self._read_slots.give()
 
     def _position_after(self, live: list[tuple[int, Message]]) -> Position | None:
-        """Return the position after the buffered events, or None if they do not continue the history that was read."""
+        """Return the position of the last buffered event.
+
+        Return None if the buffered events do not directly follow the part of the history that was read.
+        """
         position = self._epoch, self._position
         for offset, event in live:
             epoch = event.get(kinds.EPOCH, "")

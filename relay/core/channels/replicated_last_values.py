@@ -3,11 +3,13 @@
     log ─▶ learn ─┬▶ table                            store ─▶ found ─▶ table, unless it has a newer value
                   └▶ later, once the channel has been quiet for ``QUIET_MS``
 
-Live events reach other nodes before they are written to the Raft log, so the log may be out of date for a channel that
-has just changed. Once the channel is quiet, the log is authoritative and identical on all nodes. Values from the log
-are not sent to subscribers, which already received them live.
+A last value (retained message) reaches other nodes in two ways: at once as a live event, and later through the Raft
+log. As a result, the log may be out of date for a channel that has just changed. Once the channel has had no
+publications for a while, the value in the log is authoritative, so all nodes end up with the same value. Values from
+the log are not sent to subscribers, which already received them live.
 
-A value that never reaches the log, for example because it was published without a majority, is replaced by the log's.
+A value may never reach the log, for example because its node could not reach a majority of the cluster. Such a value is
+eventually replaced by the value in the log.
 """
 
 from __future__ import annotations
@@ -53,10 +55,11 @@ class ReplicatedLastValues:
         self._due = False
 
     def reconcile(self, reread: Callable[[Callable[[], Collection[tuple[str, str]]]], object]) -> None:
-        """Start replacing values that do not reach the log.
+        """Start checking periodically for published values that have not reached the log, and replacing them.
 
         Args:
-            reread: Passes the log's current values to ``learn``. Its argument returns the wanted realms and channels.
+            reread: Reads the log's current values for some channels and passes them to ``learn``. It is called with a
+                function that returns those channels, as (realm, channel) pairs.
         """
         unconfirmed = self._table.unconfirmed = {}
         clock = self._hub.clock
@@ -92,7 +95,7 @@ class ReplicatedLastValues:
     def hand_over(self, own: ILastValues) -> None:
         """Import into the cluster the values that this node stored while it ran standalone.
 
-        Channels that already have a value in the cluster keep it. Call this after ``found`` has finished.
+        If a channel already has a value in the cluster, that value is kept. Call this after ``found`` has finished.
         """
         values = [each for each in own.take() if not each.epoch]
         for each in values:

@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 BUSY_BYTES: Final = 65_536
 """A member with more queued bytes than this is skipped if another member is not busy."""
 TURNS_MAX: Final = 10_000
-"""The maximum number of groups for which this node remembers which node's turn is next."""
+"""The maximum number of groups for which the round-robin position among nodes is remembered."""
 
 
 class SharedSubscription:
-    """One shared subscription group. ``members`` is in round-robin order, starting with the next one."""
+    """One shared subscription group. ``members`` is in round-robin order, with the next receiver first."""
 
     __slots__ = ("members", "name", "pattern")
 
@@ -66,7 +66,7 @@ class SharedSubscription:
 
 
 class SharedSubscriptions:
-    """Manages a node's shared subscriptions. Its length is the number of groups with local members."""
+    """Manages a node's shared subscriptions. ``len()`` returns the number of groups with local members."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub

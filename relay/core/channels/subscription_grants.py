@@ -1,7 +1,8 @@
 """Subscription tokens, which let a session subscribe to a channel that its own permissions do not allow.
 
 A token authorizes one subscription, through either its ``channel`` claim or its permissions. While the subscription
-lasts, the token also covers history and presence requests for the channel, and publishing if its permissions allow it.
+lasts, the token also allows history and presence requests for the channel. It allows publishing too, if the token's own
+permissions include that.
 
 When the token expires or is revoked, the server sends ``unsubscribe`` with the reason. Subscribing again with a new
 token before then renews the subscription without missing events.

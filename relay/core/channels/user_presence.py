@@ -4,8 +4,8 @@
     last session ends ─▶ grace period ─▶ offline    (``vacated``)
 
 A user is online while they have a session, including one waiting to be resumed, and for ``timing.presence_grace_s``
-afterwards. Last-seen times are written in background batches, both on arrival and on departure. After a crash, the
-stored time is therefore no older than the user's arrival.
+afterwards. Last-seen times are written in background batches, both on arrival and on departure. If the node crashes
+before it can record a departure, the stored time therefore shows when the user last arrived.
 """
 
 from __future__ import annotations
