@@ -15,11 +15,14 @@ VERSION: Final = 11
 _module: Final = compiled("relay.core.fastpath._lane", VERSION)
 prepare: Callable[[dict[str, type]], None] | None = _module and _module.prepare
 run: Callable[..., int] = _module and _module.run
-"""Only call this with a ``FastPath``, which exists only if the extension is loaded."""
+"""The C loop that routes a client's frames.
+
+It requires a ``FastPath``, which exists only if the extension is loaded.
+"""
 arrive: Callable[..., tuple[int, int]] = _module and _module.arrive
-"""Like ``run``, this requires a ``FastPath``."""
+"""The C loop that handles records from another node. It requires a ``FastPath``."""
 prepare_mqtt: Callable[..., None] | None = _module and _module.prepare_mqtt
 run_mqtt: Callable[..., int] = _module and _module.run_mqtt
-"""Like ``run``, this requires a ``FastPath``."""
+"""The C loop that routes an MQTT client's packets. It requires a ``FastPath``."""
 spread: Callable[..., tuple[int, int]] | None = _module and _module.spread
 release: Callable[..., int] | None = _module and _module.release

@@ -1,4 +1,7 @@
-"""The fast path's decisions about other nodes. ``links.c`` and ``remote_calls.c`` ask for one for each batch."""
+"""Routing decisions about other nodes, made in Python on behalf of the C fast path.
+
+``links.c`` and ``remote_calls.c`` call these functions once for each batch of messages.
+"""
 
 from __future__ import annotations
 
@@ -63,14 +66,14 @@ def link_route(session: Session, route: CachedRoute, user: str) -> LinkRoute | N
 def await_counts(
     session: Session, route: CachedRoute, remote: LinkRoute, addressed: int, requests: list[tuple[int, int]]
 ) -> list[int]:
-    """Acknowledge pushes or publications once other nodes have counted their receivers.
+    """Acknowledge pushes or publications once the other nodes have reported how many sessions they reached.
 
     Args:
         addressed: For a push, the number of local sessions that the user has.
         requests: The seq of each message, and the number of local sessions that it has reached.
 
     Returns:
-        The numbers for their records.
+        One request number per message. The C code includes it in the record that it sends to the other nodes.
     """
     remote_nodes = session.hub.remote_nodes
     assert remote_nodes is not None

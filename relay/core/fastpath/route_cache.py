@@ -5,10 +5,10 @@
                            └─ anything else ─▶ Connection.receive
 
 A ``CachedRoute`` holds only data that is derived from a name and the configuration. It also remembers the last
-permissions that allowed the route. Configuration and permissions are immutable and are replaced as a whole, as are
-hooks and the list of observers. Everything else is read when the frame arrives: sessions, registrations, subscribers,
-rate limits, migrations and other nodes. Because routes do not cache their receivers, the core never has to
-invalidate them.
+permissions that allowed the route. The configuration, permissions, hooks and list of observers are never modified in
+place. They are replaced as a whole, so the C code can detect a change by comparing object identity. Everything else is
+read when the frame arrives: sessions, registrations, subscribers, rate limits, migrations and other nodes. Because
+routes do not cache their receivers, the core never has to invalidate them.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ ACTIONS: Final[dict[int, Action]] = {kinds.PULL: "call", kinds.PUSH: "push", kin
 NO_DEADLINE: Final = -1
 ENTRIES_MAX: Final = 64
 BATCH_BYTES_MAX: Final = 65_536
-"""The limits of a batch, as in ``lane.h``. Only a batch of one frame can be larger."""
+"""The maximum size of a batch, as in ``lane.h``. A batch can exceed it only if it consists of a single frame."""
 PATHS: Final = ("fast", "hook", "cluster", "rate", "options", "rule", "state")
-"""The indexes of ``FastPath.paths``: the fast path, and the reasons for leaving it.
+"""The names of the counters in ``FastPath.paths``: the fast path, followed by each reason for not using it.
 
 They match ``enum path`` in ``lane.h``, and ``docs/internals/fast-path.md`` explains them.
 """
@@ -78,10 +78,11 @@ class CachedRoute:
         inspected: Whether a hook or an observer must see the frames that this node's clients send.
         echo: Whether the sender also receives its own publications.
         durable: Whether publications must be stored before delivery.
-        remembered: Whether publications are added to an in-memory history, which is then ``history``.
+        remembered: Whether publications are added to an in-memory history. If so, ``history`` holds its store.
         local: The in-process handler for the name, if any.
         direct: A shortcut that calls ``local``, if it has one.
-        allowed: The last permissions that allowed all frames of this route.
+        allowed: The most recent ``Permissions`` object that was found to allow every frame of this route. Frames with
+            the same permissions are not checked again.
     """
 
     __slots__ = (
@@ -114,7 +115,7 @@ class CachedRoute:
     def permits(self, permissions: Permissions, user: str) -> bool:
         """Return whether ``permissions`` allow this route. For a push, ``user`` is the recipient.
 
-        False leaves the frame to the slow path, which makes the final decision.
+        If the result is False, the frame goes to the Python code (the slow path), which makes the final decision.
         """
         action, name = self.action, self.name
         if action == "push":
@@ -131,13 +132,13 @@ class CachedRoute:
 class FastPath:
     """A node's fast path state. The C code reads its slots and calls its methods.
 
-    The methods defined before ``rest`` are called in the middle of routing a frame. They must not change any state that
-    the C code has already read.
+    The methods that appear above the method ``rest`` in this class are called in the middle of routing a frame. They
+    must not change any state that the C code has already read.
 
     Attributes:
         paths: The number of calls, replies, pushes and publications that the C code has seen, for each of ``PATHS``.
         inspectors: The three message hooks and the observers for which the routes were cached.
-        replies_inspected: Whether one of them must see all replies.
+        replies_inspected: Whether any of those hooks or observers must see all replies.
     """
 
     __slots__ = (
@@ -290,10 +291,11 @@ class FastPath:
 
 
 def count_paths(lane: FastPath | None, metrics: Metrics) -> dict[str, int]:
-    """Count the calls, replies, pushes and publications that clients have sent, by the path that they took.
+    """Count the calls, replies, pushes and publications that clients have sent, by the code path that they took.
 
-    The keys are ``PATHS``, ``protocol`` for messages in another protocol or on a transport that the C code does not
-    read, and ``uncompiled`` for all messages if there is no C code.
+    The result has a key for each name in ``PATHS``. The additional key ``protocol`` counts the messages that the C code
+    never saw because it does not handle their protocol or transport. If there is no C extension, all messages are
+    counted under ``uncompiled``.
     """
     total = sum(metrics.frames_in[kind] for kind in (*ACTIONS, kinds.REPLY))
     if lane is None:
