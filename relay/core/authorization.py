@@ -2,18 +2,21 @@
 
     frame, will, HTTP request ─▶ (identity, action, target) ─▶ authorize ─▶ the handler acts on that same target
 
-A target is a kind and a name, such as the queue ``jobs`` or the user ``ann``. A handler works out its target once,
-passes it to ``authorize``, and then uses no other name. If a request has two names and the receiver may act on either,
-both are authorized.
+A target is a kind and a name, such as the queue ``jobs`` or the user ``ann``. To be sure that it acts on the target
+that was checked, a handler determines the target once and passes it to ``authorize``. It must not use any other name
+afterwards. Some requests contain two names, such as a message name and a procedure name. If the receiver may act on
+either name, both are authorized.
 
     authorize, session_may    for a session
     require, is_allowed       for permissions without a session: a login in progress, an API key, an upload
 
-The external authorizer (``relay.core.auth.dynamic``) can only restrict these decisions further. It replies
-asynchronously, so it is consulted before the handler runs. It is asked about the targets that ``requests_of`` finds in
-the frame. A handler that finds its target in the body uses ``authorize_async`` instead.
+The external authorizer (``relay.core.auth.dynamic``) can only restrict these decisions further. Handlers cannot wait
+for its asynchronous reply, so it is consulted before the handler runs, about the targets that ``requests_of`` finds in
+the frame. If the target is in the message body, ``requests_of`` does not find it, and the handler must call
+``authorize_async``.
 
-The C fast path reuses earlier results of ``is_allowed``. It is disabled while an external authorizer is configured.
+The C fast path reuses earlier results of ``is_allowed``. The fast path is disabled while an external authorizer is
+configured.
 
 No other module may evaluate ``Permissions``; ``test_architecture`` enforces this.
 """
@@ -32,11 +35,11 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 TargetKind = Literal["channel", "procedure", "queue", "room", "tunnel", "message", "user", "session"]
-"""What a name refers to. ``message`` is the name of a broadcast."""
+"""The kinds of target. For a broadcast, the kind is ``message`` and the target is the name of the message."""
 USER_KINDS: Final = frozenset(("user", "session"))
-"""The kinds whose names are matched as plain user names, in which ``*`` is not a wildcard."""
+"""The kinds of target whose names are plain user names. A ``*`` in such a name is not a wildcard."""
 CHANNEL_ACTIONS: Final = ("subscribe", "presence", "publish")
-"""The actions that a subscription token can allow."""
+"""The actions that a subscription token can allow. A client presents such a token to subscribe to one channel."""
 USER_CHANNEL_PREFIX: Final = "$user."
 RESPONSE_CHANNEL_PREFIX: Final = "%24answer."
 """The prefix of MQTT's response topics. The next segment is a secret that belongs to one client."""
@@ -78,12 +81,12 @@ def require(permissions: Permissions, action: Action, kind: TargetKind, name: st
 def session_may(session: Session, action: Action, kind: TargetKind, name: str) -> bool:
     """Return whether ``session`` may perform ``action`` on a target now.
 
-    This checks the identity's permissions first, and then the tokens that the session's subscriptions were made with.
-    The fast paths know only the identity's permissions, and fall back to this function if those do not allow a request.
-    Any new source of rights for a single channel must therefore also be checked here, after the permissions.
+    This checks the identity's permissions first, and then any tokens that the session presented when it subscribed to
+    channels. The fast paths check only the identity's permissions, and call this function if those do not allow a
+    request. If you add another way to grant access to a single channel, check it here too, after the permissions.
 
-    Do not use this function for a lasting right, which could outlive a subscription's token. Call ``require`` with the
-    identity's permissions instead.
+    Do not use this function to authorize an action whose effect could last longer than the subscription token that
+    allowed it. Call ``require`` with the identity's permissions instead.
     """
     if is_allowed(session.identity.permissions, action, kind, name):
         return True
@@ -137,8 +140,8 @@ def _denial(rule: Rule, action: Action, kind: TargetKind, name: str) -> Denied:
 class Delegation(NamedTuple):
     """A sender's permission patterns for one action. They are sent to another node along with the message.
 
-    The receiver's node has to do the check. Only that node knows which user a session ID belongs to, and which
-    procedures the receiver has registered.
+    The receiver's node has to check the sender's permissions. Only that node knows which user a session ID belongs to,
+    and which procedures the receiver has registered.
     """
 
     action: Action
@@ -168,8 +171,8 @@ def authorize_session(session: Session, action: Action, session_id: str, receive
 def authorize_handlers(session: Session, action: Action, name: str, receivers: list[Session]) -> None:
     """Raise ``Denied`` if a message called ``name`` would run a procedure that ``session`` may not use.
 
-    Clients choose a handler by the message's name, however it was addressed. Permission to reach a user must therefore
-    not extend to the procedures that the user has registered.
+    A receiving client chooses its handler by the name of the message, even if the message was addressed to a user or
+    session. Without this check, anyone who may send messages to a user could run all of that user's procedures.
     """
     _require_handlers(session.identity.permissions.rules[action], action, name, receivers)
 
@@ -201,7 +204,7 @@ def _provides(session: Session, name: str) -> bool:
 
 
 def allows_everything(permissions: Permissions, action: Action) -> bool:
-    """Return whether ``action`` is allowed on every ordinary target."""
+    """Return whether ``action`` has the pattern ``**``, which allows every target except the privileged names."""
     return permissions.rules[action].all
 
 
@@ -213,7 +216,8 @@ def allows_anything(permissions: Permissions, action: Action) -> bool:
 def explicit_patterns(permissions: Permissions, action: Action, prefix: str = "") -> tuple[str, ...]:
     """Return the patterns for ``action`` that literally start with ``prefix``.
 
-    Privileged names, such as ``$admin.…`` and ``wamp.session.kill``, are allowed only by these and never by ``**``.
+    Privileged names, such as ``$admin.…`` and ``wamp.session.kill``, are allowed only by these patterns. The pattern
+    ``**`` never allows them.
     """
     return tuple(each for each in getattr(permissions.permit, action) if each.startswith(prefix))
 
@@ -262,9 +266,10 @@ def subscription_request(name: str) -> AccessRequest:
 
 
 def requests_of(session: Session, message: Message) -> tuple[AccessRequest, ...]:
-    """Return the actions and targets of a frame, as its handler will authorize them.
+    """Return the actions and targets that the handler of this frame will authorize.
 
-    The result is empty for frames that only use or give up something that the session already has.
+    The result is empty if the frame only uses or releases something that the session already has, as an ``unsubscribe``
+    frame does.
 
     Raises:
         RelayError: If the frame is too malformed to have a target.
@@ -290,7 +295,10 @@ def requests_of(session: Session, message: Message) -> tuple[AccessRequest, ...]
 
 
 def _addressed(action: Action, message: Message) -> tuple[AccessRequest, ...]:
-    """Return the targets of a push or call, giving its fields the same precedence as the router does."""
+    """Return the targets of a push or call.
+
+    If several fields name a target, this function chooses the same field as the router does.
+    """
     fields = message.fields or {}
     named = AccessRequest(action, "procedure", message.name)
     if message.name.startswith("$"):

@@ -24,7 +24,8 @@ class HubCollaborators:
         shared_tables: The tables that all nodes share, such as token revocations.
         features: Feature names to add to every welcome frame.
         remote_admin: Handles admin operations that other nodes forward.
-        signaling: Handles direct-path invitations from other nodes.
+        signaling: Handles invitations to set up a direct connection between two clients, when they come from other
+            nodes.
         rooms: Handles room messages from other nodes.
     """
 

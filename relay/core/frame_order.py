@@ -5,9 +5,12 @@
        ▼
     any other frame ──▶ waits, with all later frames ──(the writes finish)──▶ handled in order
 
-Receivers see a session's messages in the order in which it sent them. For example, a push sent after a durable
-publication or a queue message arrives after it. Histories, queues and last values count as three separate stores, so a
-write to one waits for writes to the others.
+Receivers see a session's messages in the order in which the session sent them. For example, a client may publish to a
+durable channel and then send a push (a one-way direct message). The publication is not delivered until it has been
+stored, so the push has to wait too.
+
+Histories, queues and last values (retained messages) count as three separate stores. A write to one store waits until
+the session's writes to the other stores have finished.
 
 At most ``held_frames_max`` frames can wait. The connection is paused while any frame is waiting, or while
 ``history.under_way_max`` writes are in flight.
@@ -39,7 +42,7 @@ HISTORY: Final = "history"
 QUEUE: Final = "queue"
 """The store for queue messages."""
 LAST_VALUES: Final = "last values"
-"""The store for last values whose publishers wait for confirmation."""
+"""The store for last values. A write counts only if the publisher has asked for a confirmation."""
 NOTHING: Final = Message(0)
 """A placeholder for backlog entries that are callbacks rather than frames."""
 
@@ -49,7 +52,7 @@ class SessionBacklog:
 
     Attributes:
         in_flight: The number of writes in flight.
-        where: The store they go to, or "" if they go to more than one.
+        where: The store that those writes go to, or "" if they go to more than one store.
         waiting: The waiting frames, each with its handler.
     """
 
@@ -126,7 +129,8 @@ class FrameSequencer:
     def first(self, session: Session, message: Message, then: Routed) -> None:
         """Like ``order``, but put the frame at the front of the backlog if it has to wait.
 
-        This is for a frame that was already next in order when a hook rewrote it.
+        Use this for a frame that a hook has rewritten. That frame arrived before all the frames in the backlog, so it
+        must be handled first.
         """
         backlog = self.lines.get(session)
         if backlog is None or self._can_start(backlog, session, message):
@@ -174,14 +178,18 @@ class FrameSequencer:
         self.lines.pop(session, None)
 
     def _can_start(self, backlog: SessionBacklog, session: Session, message: Message) -> bool:
-        """Return whether a frame can start now.
+        """Return whether a frame can be handled now.
 
-        It can if no write is in flight, or if the frame goes to the same store as the writes in flight.
+        A frame can be handled if no write is in flight, or if the frame goes to the same store as the writes in flight.
         """
         return not backlog.in_flight or (backlog.where != "" and self._store_for(session, message) == backlog.where)
 
     def _update_pause(self, session: Session, backlog: SessionBacklog) -> None:
-        """Pause or resume the connection. It resumes only once in-flight writes have fallen to half the limit."""
+        """Pause or resume reading from the session's connection.
+
+        A paused connection is resumed when no frames are waiting and the number of writes in flight has fallen to half
+        of ``history.under_way_max``.
+        """
         limit = self._hub.config.history.under_way_max
         in_flight = backlog.in_flight
         wanted = bool(backlog.waiting) or in_flight >= limit or (backlog.paused and in_flight * 2 > limit)

@@ -3,12 +3,12 @@
     incoming frame ─▶ router ─▶ deliver(message, receivers) ─▶ session ─▶ peer
                              └─▶ answer / refuse ─▶ the requesting session
 
-Every outgoing message goes through ``Hub.deliver`` (many receivers) or ``Session.send`` (one). It is encoded once per
-encoding, and all receivers of that encoding get the same bytes.
+Every outgoing message goes through ``Hub.deliver`` (many receivers) or ``Session.send`` (one). Receivers that use the
+same wire format get the same bytes, so the message is encoded only once for each format.
 
-The ``on_…`` attributes are observer callbacks. They can change while the node runs and are empty when there is no
-observer. ``MessageObservers`` sets ``on_accepted``, ``on_stored``, ``on_delivered`` and ``on_sent`` for tracing;
-``on_refused`` feeds the rejection log, and ``on_lifecycle_event`` the webhooks.
+The ``on_…`` attributes are observer callbacks. They can change while the node is running, and are None or empty when
+there is no observer. ``MessageObservers`` sets ``on_accepted``, ``on_stored``, ``on_delivered`` and ``on_sent`` for
+tracing; ``on_refused`` feeds the rejection log, and ``on_lifecycle_event`` feeds the webhooks.
 """
 
 from __future__ import annotations
@@ -91,7 +91,8 @@ class Hub:
             ``AttributeError``.
     """
 
-    # Slots, because there are too many attributes for CPython's fast instance dicts and every message reads some.
+    # This class uses slots for speed. Every message reads some of these attributes, and there are too many of them for
+    # the optimized instance dictionaries of CPython.
     __slots__ = (
         "__weakref__",
         "_collaborators",
@@ -164,15 +165,18 @@ class Hub:
         self.observing: list[MessageObserver] = []
         """The current observers. The fast path drops its cached routes whenever this list is replaced."""
         self.sample_gap: int | None = None
-        """Counts publications, pushes and calls down to the next sampled one, at 1. None if none are sampled."""
+        """A countdown to the next message that is sampled for tracing, or None if sampling is off.
+
+        It decreases with each publication, push and call. A value of 1 means that the next message is sampled.
+        """
         self.on_accepted: Accepted | None = None
         """Wraps the handling of each incoming message. It must call the handler that it is given."""
         self.wanted: Callable[[Message], bool] | None = None
-        """Selects the messages that need ``on_accepted``. None selects all of them."""
+        """Returns whether ``on_accepted`` must be called for a message. If None, it is called for all."""
         self.on_stored: Callable[[Message], None] | None = None
         """Called with each event after it is added to a history and before it is delivered."""
         self.on_delivered: Callable[[Message, Iterable[Session], int], None] | None = None
-        """Called with a message, its intended receivers and the number reached."""
+        """Called with a message, its intended receivers and the number of sessions that it reached."""
         self.on_sent: tuple[Callable[[Session, Message], None], ...] = ()
         """Called before a message is written to a single session, such as a reply, a call or a queue delivery."""
         self.on_refused: Callable[[Session, Message, errors.RelayError], None] | None = None
@@ -192,7 +196,7 @@ class Hub:
         self.apart = False
         """Whether any connection so far has supported out-of-band delivery (``IPeer.apart``)."""
         self.grouped = False
-        """Whether shared subscriptions may exist, in which case every publication is also offered to them."""
+        """Whether shared subscriptions may exist. If so, every publication is also offered to them."""
         self._rules: dict[str, ChannelRule] = {}
 
     def start(self) -> None:
@@ -246,8 +250,9 @@ class Hub:
         """Select the fields of a client's message that are forwarded to receivers.
 
         Args:
-            by: The sending session. If the metadata discloses the sender's role to WAMP clients, the value is replaced
-                with this session's actual role, so that a client cannot forge it.
+            by: The sending session. A client can ask for its role to be disclosed to WAMP receivers by setting a
+                metadata key. The value of that key is replaced with this session's real role, so that the client cannot
+                forge it.
 
         Raises:
             BadBody: If the metadata uses reserved keys.
@@ -283,7 +288,7 @@ class Hub:
         Messages from other nodes are delivered through this method too.
 
         Args:
-            policy: A slow-consumer policy that overrides the listener's.
+            policy: What to do if a receiver cannot keep up. This overrides the slow-consumer policy of the listener.
         """
         out_of_band = reached = bytes_out = 0
         frames: dict[int, Frame] = {}
@@ -342,9 +347,12 @@ class Hub:
         self, unable: Session, message: Message, left: Iterable[Session], skip: Session | None, policy: str | None,
         reached: int, error: errors.RelayError,
     ) -> int:  # fmt: skip
-        """Continue ``deliver`` after an encoding error, skipping receivers with the same encoding as ``unable``.
+        """Finish a delivery after the message could not be encoded for the session ``unable``.
 
-        Raises ``error`` only if no receiver was reached at all, and no shared subscription or other node can be.
+        ``left`` contains the remaining receivers. Those that use the same wire format as ``unable`` are skipped.
+
+        ``error`` is raised if the message reached no receiver at all. It is not raised for an event that may still
+        reach a shared subscription or another node.
         """
         assert unable.peer is not None
         encoding = unable.peer.encoding
@@ -371,10 +379,12 @@ class Hub:
     def _delivery_options(
         self, message: Message, receivers: Iterable[Session], policy: str | None
     ) -> tuple[Iterable[Session], str | None, int]:
-        """Work out how to deliver a message.
+        """Determine who receives a message, and when their outboxes may drop it.
 
-        Returns the receivers that are in the message's audience, followed by the key and flags that determine when an
-        outbox may drop the message.
+        Returns:
+            A tuple of receivers, key and flags. If the sender restricted the message to an audience, only the receivers
+            in that audience are returned. A queued message may be replaced by a newer message with the same key. The
+            flags contain the slow-consumer policy and the expiry time.
         """
         fields = message.fields or {}
         if kinds.AUDIENCE in fields:
@@ -432,7 +442,10 @@ class Hub:
         return carried, left + large
 
     def replay(self, session: Session, event: Message) -> None:
-        """Send a stored event as part of a paced replay. Record and skip it if the session cannot receive it."""
+        """Send a stored event to a session that is catching up on a channel's history.
+
+        If the session's protocol cannot encode the event, the event is counted, logged and skipped.
+        """
         # Unwrapping can fail only if the limits were lowered after the event was stored.
         with suppress(errors.FilterError):
             event = self.fit(event, session)
@@ -448,9 +461,14 @@ class Hub:
             self.on_refused(receiver, message, error)
 
     def _forms(self, message: Message, receivers: list[Session]) -> list[tuple[Message, list[Session]]]:
-        """Return two versions of ``message``, with and without its transfer filters, each paired with its receivers.
+        """Prepare a message for delivery if some receivers cannot undo its transfer filters, such as compression.
 
-        Returns an empty list if every receiver supports the filters. Raises ``FilterError`` before anything is sent.
+        Returns:
+            Two ``(message, receivers)`` pairs: one for the original message, and one for a copy with the filters
+            undone. The list is empty if every receiver supports the filters.
+
+        Raises:
+            FilterError: If the filters cannot be undone. Nothing has been sent at that point.
         """
         able, unable = self._by_filters(message, receivers)
         return [(message, able), (self.plain(message), unable)] if unable else []
@@ -485,7 +503,10 @@ class Hub:
         return message
 
     def for_handler(self, message: Message) -> Message:
-        """Validate and unwrap ``message`` for a handler in this node. Raises what ``forwarded`` and ``plain`` raise."""
+        """Validate the fields of ``message`` and undo its transfer filters, for a handler in this node.
+
+        Raises the same errors as ``forwarded`` and ``plain``.
+        """
         if message.fields is None:
             return message
         self.forwarded(message.fields)

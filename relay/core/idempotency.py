@@ -1,8 +1,9 @@
 """Validates idempotency keys and computes the digest that detects a key reused for a different message.
 
-Two messages are the same if their name, codec and body match. Fields that can change on a retry (metadata, trace, TTL)
-are ignored. Transfer filters, such as compression, are ignored too. So is JSON whitespace, which line-based transports
-do not preserve.
+A client attaches an idempotency key to a message so that the server can recognize a retry. Two messages count as the
+same if their name, codec and body match. The comparison ignores fields that can change on a retry (metadata, trace,
+TTL), and transfer filters such as compression. It also ignores whitespace in JSON, because line-based transports do not
+preserve it.
 """
 
 from __future__ import annotations
@@ -21,9 +22,12 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
 
 KEY_BYTES_MAX: Final = 255
-"""Long enough for any randomly generated identifier."""
+"""The maximum length of an idempotency key. It is enough for any randomly generated identifier."""
 DIGEST_BYTES: Final = 8
-"""Enough to catch accidental reuse. Deliberate collisions do not matter, because keys are scoped to their owner."""
+"""The length of a message digest, which is enough to detect the accidental reuse of a key.
+
+Deliberate collisions do not matter, because the digest is compared only between messages that use the same key.
+"""
 
 
 def check_key(key: str) -> None:

@@ -20,15 +20,17 @@ class Identity:
         subscriptions: Channels that the server subscribes the session to.
         expires_at: The expiry in Unix seconds, or None for never.
         token_id: The ID used for revocation, or "" if the method has none.
-        expires_in: Whether the expiry was given as a duration. If so, it shifts when the system clock is changed.
+        expires_in: Whether the expiry was given as a duration. If so, ``expires_at`` is adjusted when the system clock
+            is changed.
         issued_at: A token's issue time in Unix seconds, 0 if the token has none, or None for other credentials.
         role: The HTTP API role granted by the token's issuer, or "" for no access.
-        authrole: The WAMP role, or "" to derive it from whether there is a user.
+        authrole: The WAMP role. If it is "", the role is "user" for a session with a user and "anonymous" otherwise.
         extra: Additional data returned to a WAMP client.
-        source: Names the configuration entry that vouches for the credential, or "" if none does. See
+        source: Names the configuration entry that authenticated the client, or "" if there is no such entry. See
             ``relay.core.auth.sources``.
         own_permissions: Whether the permissions came with the credential, rather than from the configuration.
-        subject: The user named in the credential if ``bind`` has changed ``user`` since, otherwise None.
+        subject: The user that the client logged in as, if a ``bind`` request has since changed ``user``. Otherwise
+            None.
         valid_until: The Unix time after which the token is certainly rejected, or None if that is unknown. It can
             differ from ``expires_at``, which applies only to this session.
         channel: The ``channel`` claim of a subscription token. Such a token is never accepted as a login.
@@ -57,7 +59,7 @@ class Identity:
     def owner(self) -> str:
         """The user named in the credential.
 
-        Revoking this user's tokens ends the session, even if it has since been bound to another user.
+        Revoking this user's tokens ends the session, even if the session has since been bound to another user.
         """
         return self.user if self.subject is None else self.subject
 

@@ -56,14 +56,17 @@ class Metrics:
         self.drops = 0
         """Frames dropped because of slow consumers."""
         self.delivered = 0
-        """Copies handed to sessions by ``deliver``."""
+        """Messages that ``Hub.deliver`` passed to sessions, counted once for each receiver."""
         self.unwritten = 0
         """Messages that some receivers did not get because their protocol cannot encode them."""
         self.sessions_started = 0
         self.sessions_ended = 0
         self.resumed = 0
         self.recovered: defaultdict[str, int] = defaultdict(int)
-        """Subscriptions to channels with history, by recovery result: ``yes``, ``no``, or ``none`` if not requested."""
+        """Subscriptions to channels that have a history, by whether their missed events were recovered.
+
+        The keys are ``yes``, ``no``, and ``none`` for subscriptions that did not request recovery.
+        """
         self.deadlines = 0
         """Calls that timed out."""
         self.orphans = 0

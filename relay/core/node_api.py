@@ -95,7 +95,11 @@ class NodeApi:
     pull_session = call_session  # The protocol's name for a call.
 
     def push_user(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
-        """Push to a user's sessions, or to one device. Return how many were addressed and how many reached."""
+        """Send a push to all of a user's sessions, or only to ``device`` if it is not empty.
+
+        Returns:
+            The number of sessions that were addressed, and the number that the push reached.
+        """
         push = msgspec.structs.replace(self._hub.check_made(message), kind=kinds.PUSH, seq=0)
         addressed = self._sessions_of(realm, user, device)
         others = 0
@@ -112,7 +116,8 @@ class NodeApi:
         """Publish to a channel, given either ``(realm, message)`` or ``(channel, value, **options)``.
 
         Returns:
-            The number of sessions reached. It is a Deferred in the second form, or if the message is stored first.
+            The number of sessions reached. The result is a Deferred if a channel and a value were given, or if the
+            message has to be stored before it is delivered.
         """
         message = given[1] if len(given) == 2 else options.get("message")
         if not isinstance(message, Message):

@@ -3,7 +3,8 @@
     accepted ─▶ hooked ─▶ stored ─▶ passed (to other nodes) ─▶ delivered, sent
 
 The hub's callbacks are set only while an observer is registered, so tracing costs nothing when it is off. While a
-message is being handled, ``CURRENT`` holds its trace, for use by log lines and by any messages it causes.
+message is being handled, ``CURRENT`` holds its trace, for use by log lines and by any further messages that are sent as
+a result.
 """
 
 from __future__ import annotations
@@ -37,14 +38,16 @@ def within(traceparent: str, function: Callable[..., object], *args: object) -> 
 
 
 class MessageObserver:
-    """Base class for observers. Each method is called just after the step that it is named for."""
+    """Base class for observers. Each method is called when a message reaches the step of that name."""
 
     def selects(self, kind: int, name: str) -> bool:
         """Return whether the observer must see all messages with this kind and name.
 
-        Other messages may take the fast path, which calls no observer. It leaves to Python the messages that have a
-        ``traceparent``, those that ``Hub.sample_gap`` picks, and the replies to all calls that an observer has seen.
-        Call ``MessageObservers.changed`` when the result changes.
+        Messages that no observer selects may be handled by the C fast path, which does not call observers. Three kinds
+        of message always bypass the fast path: messages that have a ``traceparent``, messages that are sampled (see
+        ``Hub.sample_gap``), and replies to calls that an observer has seen.
+
+        Call ``MessageObservers.changed`` whenever this method would return a different result than before.
         """
         return True
 
@@ -68,7 +71,7 @@ class MessageObserver:
         """Observe a message that was forwarded to ``nodes`` other nodes."""
 
     def delivered(self, message: Message, receivers: Iterable[Session], reached: int) -> None:
-        """Observe a delivery, with its intended receivers and the number reached."""
+        """Observe a delivery, with its intended receivers and the number of sessions that it reached."""
 
     def sent(self, session: Session, message: Message) -> None:
         """Observe a message to a single session, such as a reply, a call or a queue delivery."""

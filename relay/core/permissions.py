@@ -2,21 +2,22 @@
 
     Permit (configuration, token, auth webhook)  +  user name  ──▶  Permissions  ──▶  allows(action, name)
 
-A request may contain a literal name or a *pattern*. A permission allows the request if it matches every name that the
-request matches. For a literal name this is ordinary matching. Subscribing to ``room.*`` requires ``room.*``,
-``room.**`` or ``**``; ``room.1`` is not enough.
+A request may contain a literal name or a *pattern*. A literal name is allowed if a permission matches it. A pattern is
+allowed only if a permission matches every name that the pattern matches. For example, subscribing to ``room.*``
+requires the permission ``room.*``, ``room.**`` or ``**``. The permission ``room.1`` is not enough.
 
-``{user}`` in a pattern expands to the session's user name, within one segment and never as a wildcard. The name is
-escaped in the same way as in every client protocol (``relay.wire.names``): ``%``, ``.`` and ``*`` become ``%25``,
-``%2E`` and ``%2A``, and a ``$`` at the start of the pattern becomes ``%24``. Users named ``ann.admin``, ``**`` or
-``$sys`` therefore gain no extra access. Patterns containing ``{user}`` allow nothing while the session has no user.
+``{user}`` in a pattern expands to the session's user name. The name always stays within one segment and never acts as a
+wildcard. The name is escaped in the same way as in every client protocol (``relay.wire.names``): ``%``, ``.`` and ``*``
+become ``%25``, ``%2E`` and ``%2A``, and a ``$`` at the start of the pattern becomes ``%24``. Users named ``ann.admin``,
+``**`` or ``$sys`` therefore gain no extra access. Patterns containing ``{user}`` allow nothing while the session has no
+user.
 
 ``{room}`` expands to each room that the session is in (``relay.rooms``), for the actions in ``IN_ROOMS``.
 
 When the target is a user, its name is not escaped: :meth:`Permissions.allows_user` matches the patterns against the
 segments of the raw name, and the bare pattern ``{user}`` matches the session's own user.
 
-The server makes its decisions in ``relay.core.authorization``; ``Permissions.allows`` and its siblings are for
+The server makes its decisions in ``relay.core.authorization``; ``Permissions.allows`` and the related methods are for
 plugins and handlers.
 
 The grammar is specified in ``docs/reference/protocol.md`` section 4.
@@ -46,13 +47,16 @@ SHARED_MAX: Final = 1024
 OWN_NAME: Final = "{user}"
 OWN_ROOM: Final = "{room}"
 IN_ROOMS: Final = ("publish", "subscribe", "presence", "push", "call")
-"""The actions that support ``{room}``. The others have effects that would outlast the session's stay in the room."""
+"""The actions whose patterns may contain ``{room}``.
+
+The other actions have effects that would continue after the session has left the room.
+"""
 
 
 def user_segment(user: str) -> str:
     """Escape ``user`` for use as a literal segment of a name. Different users give different segments.
 
-    The result is not suitable as the first segment.
+    A leading ``$`` is not escaped, so the result must not be used as the first segment of a name.
     """
     return to_segment(user)
 
@@ -66,7 +70,7 @@ def own_pattern(pattern: str, user: str) -> str:
 def covers(permission_pattern: str, wanted_pattern: str) -> bool:
     """Return whether ``permission_pattern`` matches every name that ``wanted_pattern`` matches.
 
-    Both must be valid patterns or literal names, with ``**`` only as the last segment.
+    Both arguments must be valid patterns or literal names, with ``**`` only as the last segment.
     """
     return _covers(tuple(permission_pattern.split(".")), wanted_pattern.split("."))
 
@@ -103,7 +107,11 @@ def intersect(one: str, other: str) -> str:
 
 
 class Rule:
-    """The compiled patterns for one action. ``all`` and ``none`` are set when the result does not depend on the name.
+    """The compiled permission patterns for one action.
+
+    Attributes:
+        all: Whether every name is allowed.
+        none: Whether no name is allowed.
     """
 
     __slots__ = ("_own_user", "_patterns", "_users", "_verdicts", "all", "none")
@@ -124,7 +132,7 @@ class Rule:
         self._verdicts: dict[str, bool] = {}
 
     def allows(self, name: str) -> bool:
-        """Return whether the name, or every name that the pattern matches, is allowed."""
+        """Return whether ``name`` is allowed. If it is a pattern, every name that it matches must be allowed."""
         if self.all:
             return True
         verdict = self._verdicts.get(name)
@@ -138,7 +146,11 @@ class Rule:
         return verdict
 
     def narrow(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
-        """Return the patterns for the allowed names among those that ``wanted`` match. None of them covers another."""
+        """Restrict the patterns in ``wanted`` to the names that this rule allows.
+
+        For example, a rule that allows ``room.1`` narrows ``room.*`` to ``room.1``. After narrowing, a pattern is left
+        out if another pattern in the result covers it.
+        """
         if all(map(self.allows, wanted)):
             return wanted
         parts = dict.fromkeys(intersect(".".join(own), each) for each in wanted for own in self._patterns)
@@ -186,7 +198,7 @@ class Permissions:
         return self.rules[action].allows_user(user)
 
     def narrow(self, action: Action, wanted: tuple[str, ...]) -> tuple[str, ...]:
-        """Return the parts of the patterns ``wanted`` on which ``action`` is allowed. See ``Rule.narrow``."""
+        """Restrict the patterns in ``wanted`` to the names on which ``action`` is allowed. See ``Rule.narrow``."""
         return self.rules[action].narrow(wanted)
 
     def denied(self, action: Action, what: str) -> Denied:
@@ -230,7 +242,11 @@ def _shared_rule(patterns: tuple[str, ...]) -> Rule:
 
 @functools.lru_cache(maxsize=SHARED_MAX)
 def _compile(permit: Permit) -> tuple[dict[str, Rule], tuple[Action, ...]]:
-    """Return the rules that are the same for every session with ``permit``, and the actions that have no such rule."""
+    """Compile the rules that all sessions with ``permit`` can share.
+
+    Returns:
+        The shared rules by action, and the remaining actions, whose patterns contain ``{user}`` or ``{room}``.
+    """
     common: dict[str, Rule] = {}
     for action in ACTIONS:
         patterns = getattr(permit, action)

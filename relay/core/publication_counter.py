@@ -1,8 +1,8 @@
 """Counts publications by channel, while an operator is watching their rates.
 
 The C fast path does not report its publications individually. It looks up the subscribers once for a whole batch, and
-then adds the size of the batch to the node's totals. The size is therefore taken from the growth of those totals, as
-soon as another publication arrives or the reactor iteration ends.
+then adds the size of the batch to the node's totals. This module therefore calculates the size of a batch from how much
+those totals have increased. It does so when the next publication arrives, or at the end of the reactor iteration.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class PublicationCounter:
 
     Args:
         frames_in: The node's totals of received frames, by kind.
-        paths: The node's totals of messages by path. The first is the fast path's.
+        paths: The number of messages that each code path has handled. ``paths[0]`` is the count for the C fast path.
         at_turn_end: Calls a function at the end of the current reactor iteration.
     """
 
@@ -56,10 +56,15 @@ class PublicationCounter:
         self._batch = key, self._frames_in[PUBLISH], self._paths[0]
 
     def end_batch(self, later: int = 0) -> None:
-        """Count the last batch. ``later`` is the number of publications that are known to have arrived after it."""
+        """Add the size of the fast path's most recent batch to the count of its channel.
+
+        Args:
+            later: The number of publications that arrived after the batch but are already included in ``frames_in``.
+        """
         if self._batch is not None:
             (key, received, fast), self._batch = self._batch, None
-            # The first total includes rejected publications, and the second includes calls and pushes.
+            # Both totals can overcount, so use the smaller. ``frames_in`` includes rejected publications, and
+            # ``paths[0]`` includes calls and pushes.
             count = min(self._frames_in[PUBLISH] - received - later, self._paths[0] - fast)
             if count > 0:
                 self.add(key, count)

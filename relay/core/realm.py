@@ -25,7 +25,7 @@ ALL: Final = ("",)
 
 
 Position = tuple[str, int]
-"""An epoch and an offset in a channel's history."""
+"""A position in a channel's history, as an epoch and an offset. Offsets are comparable only within one epoch."""
 
 
 class RecoveryState(Protocol):
@@ -33,11 +33,11 @@ class RecoveryState(Protocol):
 
     @property
     def position(self) -> Position | None:
-        """The last publication that the client has been sent, or None before the subscribe reply."""
+        """The position of the last event sent to the client, or None if the subscribe reply has not been sent."""
 
     @property
     def filling(self) -> bool:
-        """Whether the server started the recovery to fill a gap, so that no request is waiting for it."""
+        """Whether the server started this recovery itself to fill a gap. If so, no request is waiting for a reply."""
 
     def offer(self, event: Message, offset: int) -> None:
         """Handle a live event that arrived during recovery."""
@@ -67,8 +67,9 @@ class Subscription:
         since: When the subscription started, in Unix milliseconds.
         prefixes: For a pattern, the name prefixes that the client wants. The client does the filtering.
         recovery: The replay of missed events, while one is in progress.
-        behind: The offset up to which events have already been sent, or 0 once live events have passed it.
-        epoch: The epoch of ``behind``.
+        behind: The history offset of the last event that the client already has. Live events up to this offset are not
+            sent again. It is reset to 0 when a later live event arrives.
+        epoch: The history epoch to which the offset in ``behind`` belongs.
         selector: The filter for live events, if any.
     """
 
@@ -93,7 +94,8 @@ class Channel:
         watchers: The subscribers that receive join and leave events, or None if there are none.
         selective: The subscribers that do not receive every event, or None if there are none.
         asleep: The number of subscribers that have been disconnected for so long that presence no longer lists them.
-        position: The last publication of a shared history that this node has delivered, if known.
+        position: If several nodes share the channel's history, the position of the last publication that this node has
+            delivered. None if it is unknown.
     """
 
     __slots__ = ("asleep", "members", "name", "pattern", "position", "selective", "watchers")
@@ -112,12 +114,13 @@ class Registration:
     """A session's registration as a provider of a procedure.
 
     Attributes:
-        pending: The number of calls that it has not answered yet.
-        pending_max: The number of pending calls at which it receives no more.
+        pending: The number of calls that the provider has not answered yet.
+        pending_max: The limit for ``pending``. A provider that has reached it receives no further calls.
         current: The running weight used by the ``weighted`` policy.
-        since_ms: The registration time, which orders providers across nodes for ``first`` and ``last``.
-        labels: Its labels for sticky routing (``relay.core.rpc.sticky_routes``).
-        keys: The sticky routing keys bound to it, each with the time of binding in milliseconds.
+        since_ms: The registration time. The ``first`` and ``last`` policies use it to order providers across nodes.
+        labels: The provider's labels for sticky routing (``relay.core.rpc.sticky_routes``).
+        keys: The sticky routing keys that the provider has bound, each with the time at which it was bound, in
+            milliseconds.
     """
 
     __slots__ = ("current", "keys", "labels", "pending", "pending_max", "procedure", "session", "since_ms", "weight")
@@ -166,14 +169,17 @@ class IRealmObserver(Protocol):
         """Observe a session starting or ending."""
 
     def interest(self, session: Session, what: Channel | Procedure, prefix: str, begins: bool) -> None:
-        """Observe a subscription or registration starting or ending. A non-empty ``prefix`` restricts its names."""
+        """Observe the start or end of a subscription or registration.
+
+        If ``prefix`` is not empty, the subscription or registration covers only the names that start with it.
+        """
 
 
 class ChannelPatterns(PatternTable[Channel]):
     """The subscribed patterns of a realm.
 
-    MQTT response topics are private, so ``match`` returns a pattern for one only if the pattern contains the topic's
-    secret segment (see ``authorization.pattern_reaches``).
+    MQTT response topics are private. For such a topic, ``match`` returns a pattern only if the pattern contains the
+    topic's secret segment (see ``authorization.pattern_reaches``).
     """
 
     def _find(self, name: str) -> list[Channel]:
@@ -209,7 +215,7 @@ class Realm:
         self.procedure_patterns: PatternTable[Procedure] = PatternTable()
 
     def enter(self, session: Session) -> bool:
-        """Add a session. Return True if it is its user's only online session."""
+        """Add a session. Return True if the session is online and its user has no other session online."""
         self.sessions[session] = None
         user = session.user
         if session.device and (user or session.placed):
@@ -260,5 +266,5 @@ class LocalDirectory:
 
 
 def key_of(name: str, prefix: str) -> str:
-    """Return the table key for a procedure. It is unambiguous because names cannot contain a newline."""
+    """Return the table key for a procedure. A newline separates the two parts, since names cannot contain one."""
     return f"{name}\n{prefix}" if prefix else name

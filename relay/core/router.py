@@ -66,7 +66,7 @@ class Router:
     ) -> None:
         self._hub = hub
         self.held: dict[Session, deque[Message]] = {}
-        """The sessions with a suspended hook, and the frames waiting for it."""
+        """The sessions that are waiting for an asynchronous hook, each with the frames that it has sent since."""
         self.behind = FrameSequencer(hub, self._store_for, self.held)
         self.histories = histories(self.behind)
         self.presence = Presence(hub, seen)
@@ -96,7 +96,11 @@ class Router:
         }
 
     def route(self, session: Session, message: Message, asked: bool = False) -> None:
-        """Route one frame. ``asked`` means that it has already passed ordering and the ``before_message`` hook."""
+        """Route one frame.
+
+        Args:
+            asked: True if the frame has already been through the frame sequencer and the ``before_message`` hook.
+        """
         hub = self._hub
         hooks = hub.hooks
         # Fast path: no frames are waiting and no hook inspects every message. This is inlined because each extra call
@@ -128,7 +132,7 @@ class Router:
             after(session, message)
 
     def _queue(self, session: Session, message: Message) -> None:
-        """Queue the frame if a hook is suspended for the session; otherwise pass it to the sequencer and the hooks."""
+        """Pass the frame to the sequencer and the hooks, or queue it if the session is already waiting for a hook."""
         waiting = self.held.get(session)
         if waiting is not None:
             if len(waiting) >= self._hub.config.limits.held_frames_max:
@@ -179,7 +183,10 @@ class Router:
             self.suspend(session, message, result, self._rewritten)
 
     def _rewritten(self, session: Session, message: Message) -> None:
-        """Route a hook's result. A rewritten frame may have to wait for a store even though the original did not."""
+        """Route the frame that a hook returned.
+
+        If the hook rewrote the frame, it may now have to wait for a store even though the original frame did not.
+        """
         try:
             self._hub.check_made(message)
         except errors.RelayError as error:
