@@ -319,7 +319,7 @@ class Router:
             and self.queues.push(session, message)
         ):
             return
-        told = Message(
+        outgoing = Message(
             kinds.PUSH, message.name, message.body, message.codec, message.flags & FORWARDED_FLAGS, 0,
             None if fields is None or FORWARDED.isdisjoint(fields) else hub.forwarded(fields, by=session),
             session.sender,
@@ -327,23 +327,23 @@ class Router:
         skip = session if message.flags & kinds.NO_ECHO else None
         if fields is not None and (kinds.USER in fields or kinds.SESSION in fields):
             # Inlined because most pushes take this path and each extra call costs 60 ns.
-            if hub.remote_nodes is not None and self._push_elsewhere(session, message, told, skip):
+            if hub.remote_nodes is not None and self._push_elsewhere(session, message, outgoing, skip):
                 return
             addressed = targets(session, fields, "push", message.name)
             if not addressed:
                 raise errors.NoReceiver(NOBODY_THERE)
-            reached = hub.deliver(told, addressed, skip)
+            reached = hub.deliver(outgoing, addressed, skip)
             if message.seq:
                 hub.answer(session, message.seq, {kinds.ADDRESSED: len(addressed), kinds.REACHED: reached})
         elif fields is not None and kinds.ALL in fields:
             authorize(session, "broadcast", "message", message.name)
             everyone = session.realm.sessions
-            reached = hub.deliver(told, everyone, skip)
-            self._answer(session, message, told, Target(internode.ALL), len(everyone), reached)
+            reached = hub.deliver(outgoing, everyone, skip)
+            self._answer(session, message, outgoing, Target(internode.ALL), len(everyone), reached)
         else:
-            self._push_procedure(session, message, told)
+            self._push_procedure(session, message, outgoing)
 
-    def _push_elsewhere(self, session: Session, message: Message, told: Message, skip: Session | None) -> bool:
+    def _push_elsewhere(self, session: Session, message: Message, outgoing: Message, skip: Session | None) -> bool:
         """Push to a user or session on other nodes. Return False if only this node is involved."""
         hub = self._hub
         remote_nodes = hub.remote_nodes
@@ -355,16 +355,16 @@ class Router:
         if target.what == internode.SESSION:
             # Only the session's node knows its user, so that node checks the sender's permission.
             return bool(
-                remote_nodes.tell(session.realm.name, target, told, session, answer_with(session, message, 0, 0))
+                remote_nodes.tell(session.realm.name, target, outgoing, session, answer_with(session, message, 0, 0))
             )
         if not remote_nodes.find(session.realm.name, target):
             return False
         addressed = targets(session, fields, "push", message.name)
-        self._answer(session, message, told, target, len(addressed), hub.deliver(told, addressed, skip))
+        self._answer(session, message, outgoing, target, len(addressed), hub.deliver(outgoing, addressed, skip))
         return True
 
     def _answer(
-        self, session: Session, message: Message, told: Message, target: Target, addressed: int, reached: int
+        self, session: Session, message: Message, outgoing: Message, target: Target, addressed: int, reached: int
     ) -> None:
         """Forward the push to other nodes.
 
@@ -373,11 +373,11 @@ class Router:
         remote_nodes = self._hub.remote_nodes
         answer = answer_with(session, message, addressed, reached)
         if remote_nodes is None or not remote_nodes.tell(
-            session.realm.name, target, told, session, answer if message.seq else None
+            session.realm.name, target, outgoing, session, answer if message.seq else None
         ):
             answer(NOBODY)
 
-    def _push_procedure(self, session: Session, message: Message, told: Message) -> None:
+    def _push_procedure(self, session: Session, message: Message, outgoing: Message) -> None:
         wanted = message.get(kinds.PROCEDURE, message.name)
         self._hub.rule(wanted)
         authorize(session, "push", "procedure", wanted)
@@ -388,14 +388,14 @@ class Router:
             own = self.procedures.offer(session.realm, wanted, message)
             node = remote_nodes.choose(session.realm.name, wanted, own, message, 0)
             if node:
-                self._answer(session, message, told, Target(internode.PROCEDURE, wanted, node=node), 0, 0)
+                self._answer(session, message, outgoing, Target(internode.PROCEDURE, wanted, node=node), 0, 0)
                 return
         local, registration = self.procedures.find(session.realm, wanted, message)
         reached = 1
         if local is not None:
             local.push(session, self._hub.for_handler(message))
         elif registration is not None:
-            reached = self._hub.deliver(told, (registration.session,))
+            reached = self._hub.deliver(outgoing, (registration.session,))
         else:
             raise errors.NoProvider(f"no provider is registered for procedure {wanted}")
         self._hub.answer(session, message.seq, {kinds.ADDRESSED: 1, kinds.REACHED: reached})

@@ -146,14 +146,14 @@ class EnqueueHandler:
         """
         hub = self._hub
         hub.rule(message.name)
-        told = Message(
+        to_store = Message(
             kinds.PUSH, message.name, message.body, message.codec, message.flags & FORWARDED_FLAGS, 0,
             hub.forwarded(message.fields, by=by), sender,
         )  # fmt: skip
         registry = self._registry
         queue = registry.find(realm, name)
         rule = registry.rule(name) if queue is None else queue.rule
-        put = self._put(realm, name, rule, message, encode_frame(told), key, key_s)
+        put = self._put(realm, name, rule, message, encode_frame(to_store), key, key_s)
         registry.put(registry.get(realm, name) if queue is None else queue, put, done)
 
     def _put(

@@ -230,16 +230,16 @@ class QueueWindow:
         """Add a message to the queue for its ordering key. Return False if it was skipped."""
         key = entry.key
         passed = self.passed_keys.get(key)
-        line = self.lines.get(key)
+        key_queue = self.lines.get(key)
         if passed is not None and passed < entry.number:
             return False
-        if line is None:
+        if key_queue is None:
             self.lines[key] = OrderingKeyQueue(entry)
         elif self.counts[BLOCKED] * 2 >= self.size:
             self.passed_keys[key] = entry.number
             return False
         else:
-            heapq.heappush(line.others, entry)
+            heapq.heappush(key_queue.others, entry)
         if passed == entry.number:
             del self.passed_keys[key]  # the rescan that found it will continue with the later messages
         return True
@@ -358,16 +358,16 @@ class QueueWindow:
 
     def _leave_key_queue(self, entry: WindowEntry) -> WindowEntry | None:
         key = entry.key
-        line = self.lines.get(key)
-        if line is None:
+        key_queue = self.lines.get(key)
+        if key_queue is None:
             return None
-        if line.first is not entry:
-            if entry in line.others:
-                line.others.remove(entry)
-                heapq.heapify(line.others)
+        if key_queue.first is not entry:
+            if entry in key_queue.others:
+                key_queue.others.remove(entry)
+                heapq.heapify(key_queue.others)
             return None
-        if line.others:
-            line.first = first = heapq.heappop(line.others)
+        if key_queue.others:
+            key_queue.first = first = heapq.heappop(key_queue.others)
             if first.state == BLOCKED:
                 self.make_ready(first)
             return first

@@ -95,9 +95,9 @@ class RoomGateway:
     def bar(self, session: Session, room: str) -> None:
         """Remove a session from a room, and keep it out until it has the permission again."""
         self._barred.setdefault(session, set()).add(room)
-        place = self.places.get(session, {}).get(room)
-        if place is not None:
-            self._nodes.to_room(place.node, session, room, Message(kinds.PUSH, messages.AWAY))
+        location = self.places.get(session, {}).get(room)
+        if location is not None:
+            self._nodes.to_room(location.node, session, room, Message(kinds.PUSH, messages.AWAY))
             body = msgspec.json.encode(RoomEvent(room, "", "denied"))
             self._out(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
 
@@ -117,8 +117,8 @@ class RoomGateway:
         if what == rooms.LEFT:
             self._out(session, room, message)
             return
-        place = self.places.get(session, {}).get(room) or self._in(session, room)
-        place.node, place.silent = node, 0
+        location = self.places.get(session, {}).get(room) or self._in(session, room)
+        location.node, location.silent = node, 0
         if what in (rooms.STATE, rooms.EVENT):
             self._deliver(session, message)
         elif (session.peer is None) != (what == messages.BEAT_AWAY):
@@ -138,19 +138,20 @@ class RoomGateway:
             room = _input(message.body).room
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise errors.BadBody(f"{rooms.INPUT} takes JSON with room, tick, seq and value: {error}") from None
-        place = self.places.get(session, {}).get(room)
-        if place is not None:
-            self._nodes.to_room(place.node, session, room, Message(kinds.PUSH, rooms.INPUT, message.body, kinds.JSON))
+        location = self.places.get(session, {}).get(room)
+        if location is not None:
+            push = Message(kinds.PUSH, rooms.INPUT, message.body, kinds.JSON)
+            self._nodes.to_room(location.node, session, room, push)
 
     def look(self) -> None:
         """Remove sessions from rooms that have been silent for ``rooms.lost_s``. Called once a second."""
-        for session, places in list(self.places.items()):
+        for session, locations in list(self.places.items()):
             if self._hub.sessions.get(session.id) is not session:
                 del self.places[session]  # the session has migrated to another node
                 continue
-            for room, place in list(places.items()):
-                place.silent += 1
-                if place.silent > self._hub.config.rooms.lost_s:
+            for room, location in list(locations.items()):
+                location.silent += 1
+                if location.silent > self._hub.config.rooms.lost_s:
                     body = msgspec.json.encode(RoomEvent(room, "", "lost"))
                     self._out(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
 
@@ -183,19 +184,19 @@ class RoomGateway:
             hub.deliver(Message(kinds.PUSH, rooms.PIECE, piece, kinds.RAW, flags), (session,))
 
     def _notify_rooms(self, session: Session, what: str) -> None:
-        for room, place in list(self.places.get(session, {}).items()):
-            self._nodes.to_room(place.node, session, room, Message(kinds.PUSH, what))
+        for room, location in list(self.places.get(session, {}).items()):
+            self._nodes.to_room(location.node, session, room, Message(kinds.PUSH, what))
 
     def _in(self, session: Session, room: str) -> RoomLocation:
-        place = self.places.setdefault(session, {})[room] = RoomLocation(0)
+        location = self.places.setdefault(session, {})[room] = RoomLocation(0)
         self._permit(session)
-        return place
+        return location
 
     def _out(self, session: Session, room: str, left: Message) -> None:
         """Remove a session from a room, and revoke the subscriptions that depended on being in that room."""
-        places = self.places.get(session, {})
-        places.pop(room, None)
-        if not places:
+        locations = self.places.get(session, {})
+        locations.pop(room, None)
+        if not locations:
             self.places.pop(session, None)
         self._permit(session)
         now = session.identity.permissions
@@ -276,20 +277,20 @@ class RoomProcedures:
         """Send a request to a room that the session is in, and return the room's reply."""
         self._check_size(ctx)
         session = ctx.session
-        place = self._gateway.places.get(session, {}).get(room)
-        if place is None:
+        location = self._gateway.places.get(session, {}).get(room)
+        if location is None:
             raise errors.NotFound(f"this session is not in {room}")
         question = messages.MemberCall(room, session.id, name, msgspec.json.encode(value))
-        return app.Reply(await self._nodes.ask(place.node, session.realm.name, question, bytes, 2), kinds.JSON)
+        return app.Reply(await self._nodes.ask(location.node, session.realm.name, question, bytes, 2), kinds.JSON)
 
     @app.pull
     async def leave(self, ctx: app.Context, room: Name, member: Name) -> None:
         """Leave a room. This does nothing unless ``member`` is the session's member ID in that room."""
         session = ctx.session
-        place = self._gateway.places.get(session, {}).get(room)
-        if place is not None:
+        location = self._gateway.places.get(session, {}).get(room)
+        if location is not None:
             leave = messages.LeaveRequest(room, session.id, member)
-            await self._nodes.ask(place.node, session.realm.name, leave, type(None), 2)
+            await self._nodes.ask(location.node, session.realm.name, leave, type(None), 2)
 
     async def _check(self, ctx: app.Context, room: str) -> str:
         """Check the request's size and the caller's permission, and return the pattern of the room's class."""
