@@ -1,6 +1,6 @@
 """Wire formats: frames, messages, body codecs, transfer filters and handshakes. This package does no I/O.
 
-    message, kinds, senders     the message type, protocol constants, and sender stamps
+    message, kinds, senders     the message type, protocol constants, and sender identities
     names, name_table           channel names, wildcard patterns and their lookup tables
     binary, text                the binary and JSON encodings
     speedups                    optional C implementations of the framing code
@@ -8,7 +8,7 @@
     bodies, filters, events     body codecs; compression and checksums; the application's view of a message
     contracts                   interfaces of protocol adapters (dialects), encoders and filters
     upgrade, websocket          the WebSocket handshake and framing
-    deflate                     WebSocket compression that receivers share
+    deflate                     compressing a WebSocket message once for all its receivers
     secure, secure_records      the secure channel's handshake and records
     udp_*, quic_*, kcp          the UDP, QUIC and KCP transports
     grpc_*, protobuf*           gRPC framing and Protocol Buffers

@@ -12,7 +12,10 @@ SESSION: Final = 1
 USER: Final = 2
 """Match on the user name, or on the generated name of an anonymous session (``authid_of``)."""
 KNOWN: Final = 3
-"""Match on whether the session has a user. Applies only to sessions without an explicit role."""
+"""Match on whether the session is logged in (True) or anonymous (False).
+
+This is derived from the default roles, ``user`` and ``anonymous``. A session with any other role matches neither value.
+"""
 ROLE: Final = 4
 """Match on the role."""
 
@@ -22,7 +25,7 @@ class HasIdentity(Protocol):
 
     @property
     def known_as(self) -> str:
-        """The role, which defaults to ``user`` or ``anonymous``."""
+        """The session's role. If none was assigned, it is ``user`` after a login and ``anonymous`` otherwise."""
 
 
 class Subscriber(Protocol):
@@ -52,7 +55,10 @@ _COMMON: Final = {"user": True, "anonymous": False}
 class AudienceList(msgspec.Struct, array_like=True, frozen=True):
     """An allow list or deny list for one attribute of a session.
 
-    ``what`` selects the attribute, and ``values`` are the listed values. It is an allow list if ``wanted`` is True.
+    Attributes:
+        what: The attribute to check: ``SESSION``, ``USER``, ``KNOWN`` or ``ROLE``.
+        wanted: True for an allow list, and False for a deny list.
+        values: The values that are allowed or denied.
     """
 
     what: int
@@ -79,7 +85,7 @@ class AudienceList(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Audience(msgspec.Struct, array_like=True, frozen=True):
-    """The value of the ``AUDIENCE`` field: selects the sessions that pass all of ``lists``."""
+    """Selects the sessions that pass every list in ``lists``. A message carries it in its ``AUDIENCE`` field."""
 
     lists: tuple[AudienceList, ...]
 

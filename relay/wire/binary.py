@@ -1,12 +1,17 @@
 """Encodes and decodes the binary form of relay's protocol.
 
 ``docs/reference/protocol.md`` section 2 specifies it. A frame consists of a 12-byte header, a name, a field section and
-a body. On a stream it has a length prefix, so that one 16-byte ``Struct`` reads the length and the header::
+a body. On a byte stream, a 4-byte length precedes each frame. A single 16-byte ``Struct`` reads both the length and the
+header::
 
     length u32 | kind u8 · codec u8 · flags u16 · seq u32 · name_bytes u8 · reserved u8 · field_bytes u16
                | name · fields · body
 
-Names are only checked to be UTF-8; ``relay.wire.names`` checks their syntax.
+This module checks only that a name is valid UTF-8; ``relay.wire.names`` checks its syntax.
+
+The sender can mark a flag or field as *critical*, which means that a receiver must not ignore it. If the decoder does
+not recognize a critical flag or field, it stores an error message in the message's internal ``REFUSE`` field. The
+receiver then rejects that message with ``Unsupported``.
 """
 
 from __future__ import annotations
@@ -147,7 +152,7 @@ _READERS.update({number | CRITICAL_FIELD: reader for number, reader in list(_REA
 _COMPILED_TYPES: Final = b"".join(
     {"text": b"t", "uint": b"u"}.get(FIELDS[number][1], b"-") if number in FIELDS else b"-" for number in range(256)
 )
-"""The types of the fields that the C code decodes, by number."""
+"""Maps the number of each field that the C code can decode to that field's type."""
 
 
 def _field_writer(number: int, type_: str) -> Callable[[Any], bytes]:
@@ -160,7 +165,7 @@ def _field_writer(number: int, type_: str) -> Callable[[Any], bytes]:
             return _FIELD.pack(number, len(raw)) + raw
 
         return write_field
-    # Precomputed headers save a ``pack`` call per integer field, which every event and reply with an offset has.
+    # Precomputed headers save a ``pack`` call per integer field. Every event or reply with an offset has one.
     heads = [_FIELD.pack(number, size) for size in range(9)]
 
     def write_number(value: int) -> bytes:
@@ -176,14 +181,18 @@ _WRITERS: Final = {number: _field_writer(number, type_) for number, (_, type_) i
 
 
 _epoch: Final = lru_cache(maxsize=256)(_WRITERS[kinds.EPOCH])
-"""Cached, because the same epoch (history ID) recurs in all of a channel's events and publish replies."""
+"""Encodes the epoch field, which identifies a channel's history.
+
+The result is cached, because all of a channel's events and publish replies carry the same epoch.
+"""
 _offset: Final = _WRITERS[kinds.OFFSET]
 
 
 def _read_fields(data: bytes, at: int, end: int) -> Fields:
     """Parse the field section ``data[at:end]``.
 
-    Unknown fields are skipped. An unknown critical field puts an error message in the ``REFUSE`` field.
+    Unknown fields are skipped. If one of them is marked as critical, the result includes a ``REFUSE`` field with an
+    error message, so that the receiver rejects the frame.
     """
     if end - at >= _FIELD_BYTES:
         # Fast path: a single field, such as the recipient of a push.
@@ -240,7 +249,7 @@ def write_fields(fields: Fields, stamped: bool = False) -> bytes:
 
 
 def stamp(sender: Sender) -> bytes:
-    """Encode the ``from_…`` fields of ``sender``, for ``Sender.binary``."""
+    """Encode the ``from_…`` fields that identify ``sender``. The result is cached in ``Sender.binary``."""
     values = ((kinds.FROM_USER, sender.user), (kinds.FROM_SESSION, sender.session), (kinds.FROM_DEVICE, sender.device))
     return write_fields({number: text for number, text in values if text})
 
@@ -353,7 +362,8 @@ def encode_stream(message: Message) -> bytes:
 def decode_frame(data: bytes, start: int = 0, end: int | None = None) -> Message:
     """Decode the frame ``data[start:end]``. Raises ``RemoteProtocolError`` if it is malformed.
 
-    An unknown critical flag or field puts an error message in the ``REFUSE`` field.
+    If the frame has an unknown flag or field that is marked as critical, the result includes a ``REFUSE`` field with an
+    error message, so that the receiver rejects the frame.
     """
     if end is None:
         end = len(data)
@@ -416,7 +426,7 @@ class BinaryDecoder:
             if not data:
                 return messages
         if compiled_take is not None and not self._preface:
-            # Fast path: C decodes complete, plain frames. Python continues at the first other frame.
+            # Fast path: C decodes complete, plain frames. Python continues at the first frame that C cannot decode.
             at = compiled_take(data, 0, self.frame_bytes_max, Message, messages, _COMPILED_TYPES)
             if at == len(data):
                 return messages

@@ -1,6 +1,6 @@
 """Converts between Python values and message bodies, for the codecs that relay understands.
 
-Handlers, clients and the command line use this; bodies that are only forwarded are never decoded.
+Handlers, clients and the command line use this module; bodies that are only forwarded are never decoded.
 ``docs/reference/protocol.md`` section 4, "Bodies", lists the codec numbers.
 """
 

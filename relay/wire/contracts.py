@@ -20,27 +20,33 @@ GRPC: Final = 6  # a length-prefixed gRPC message
 
 
 DISCLOSE: Final = "wamp.disclose"
-"""Metadata key that discloses the sender to WAMP clients. The node sets its value to the sender's role."""
-OTHER_POLICY: Final = "share it by the policy"
-"""Identifies the ``Conflict`` raised when a provider registers a procedure with a different sharing policy than its
-existing providers.
+"""The metadata key with which a message asks that its sender's identity be shown to WAMP clients.
 
-Some dialects have their own error for this case.
+The node sets the key's value to the sender's role.
+"""
+OTHER_POLICY: Final = "share it by the policy"
+"""A phrase in the ``Conflict`` error that is raised when a procedure's providers disagree on the sharing policy.
+
+Some client protocols have a specific error for this case. Their adapters recognize the case by this phrase.
 """
 ALL_BUSY: Final = "all providers answer as many calls as they take at a time"
-"""Identifies the ``LimitExceeded`` raised when every provider is at its concurrency limit."""
+"""A phrase in the ``LimitExceeded`` error that is raised when every provider is at its concurrency limit."""
 ALL_DECLINED: Final = "all its providers have said that they cannot answer now"
-"""Identifies the ``NoProvider`` raised when every provider has declined the call."""
+"""A phrase in the ``NoProvider`` error that is raised when every provider has declined the call."""
 
 Frame = Any
-"""An encoded message, produced once per encoding by ``encode`` and passed to ``IPeer.send``."""
+"""An encoded message, as returned by ``Dialect.encode`` and passed to ``IPeer.send``.
+
+A message is encoded only once for all receivers that use the same encoding.
+"""
 
 
 class Dialect(Protocol):
     """A client protocol implemented as a state machine without I/O. Each connection has its own instance.
 
-    ``receive`` accepts any chunk of the byte stream, or one whole message on message transports. On a protocol
-    violation it returns the messages completed up to that point and sets ``failed``; it must not be called again.
+    On a byte stream, ``receive`` accepts chunks of any size. On a transport that preserves message boundaries, it
+    accepts one whole message at a time. If the client violates the protocol, ``receive`` sets ``failed`` and returns
+    the messages that preceded the violation. It must not be called again after that.
     """
 
     name: str

@@ -1,7 +1,10 @@
-"""Bodies of the control requests and their replies: subscribe, history, last values, register and presence.
+"""The bodies of the ``subscribe``, ``history``, ``last_values``, ``register`` and ``presence`` requests and replies.
 
-``docs/reference/protocol.md`` specifies them. ``read`` and ``write`` in ``relay.wire.handshake`` decode and encode
-them.
+``docs/reference/protocol.md`` specifies them. They are decoded by ``relay.wire.handshake.read`` and encoded by
+``relay.wire.handshake.write``.
+
+In a channel's history, the *offset* is a publication's sequence number. The *epoch* is an ID of the history itself,
+which changes if the history is lost and starts again.
 """
 
 from __future__ import annotations
@@ -33,10 +36,11 @@ class SubscribeOptions(msgspec.Struct, frozen=True, omit_defaults=True):
         since: Recover the publications after this position.
         last: Recover this many of the most recent publications.
         since_time: Recover the publications since this Unix time in ms.
-        retained: Start with the channel's last value or, for a pattern, that of each matching channel.
+        retained: First deliver the last value (retained message) of each matching channel.
         tags: Deliver only events that have all of these tags.
         max_rate: The maximum number of events per second, or 0 for no limit.
-        latest: When ``max_rate`` is exceeded, deliver the newest event of each conflation key.
+        latest: When ``max_rate`` is exceeded, deliver the newest event for each conflation key. (The publisher gives
+            the same conflation key to events that supersede one another.)
         skip_own: Do not deliver this session's own publications.
         token: A token that authorizes this subscription until it expires.
     """
@@ -56,11 +60,11 @@ class SubscribeOptions(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Subscribed(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The body of the reply to a subscribe request, apart from presence.
+    """The body of the reply to a subscribe request, without the presence information.
 
     Attributes:
         recovered: Whether recovery succeeded, or None if none was requested.
-        offset: With ``epoch``, the position after which the events start, if the channel has a history.
+        offset: If the channel has a history, ``offset`` and ``epoch`` give the position after which delivery starts.
     """
 
     recovered: bool | None = None
@@ -97,7 +101,8 @@ class HistoryEnd(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         first: The oldest stored offset, or ``last + 1`` if the history is empty.
         last: The highest offset ever assigned.
-        next: The ``after`` (when reading backwards, ``before``) for the next page, or 0 if there is none.
+        next: The value to pass as ``after`` to get the next page, or 0 if this is the last page. When reading
+            backwards, pass it as ``before``.
         stale: Whether the node could not confirm that its copy of the history is up to date.
     """
 
@@ -116,7 +121,10 @@ class LastValuesOptions(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class LastValuesEnd(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The body of the final reply to last_values. ``next`` is the next page's ``after``, or '' if there is none."""
+    """The body of the final reply to a ``last_values`` request.
+
+    ``next`` is the value to pass as ``after`` to get the next page, or '' if this is the last page.
+    """
 
     next: str = ""
 

@@ -1,7 +1,8 @@
 """Compresses outgoing WebSocket messages (permessage-deflate, RFC 7692) once for all their receivers.
 
-No message refers to an earlier one, so its compressed form is valid on every connection whose window is large enough.
-A sender may always compress in this way, whether or not ``server_no_context_takeover`` was negotiated.
+Each message is compressed independently of earlier messages. The compressed form is therefore valid on every connection
+whose compression window is large enough. A sender may always compress in this way, whether or not
+``server_no_context_takeover`` was negotiated.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ COMPRESSED: Final = 0x40
 COMPRESSED_BYTES_MIN: Final = 64
 """Shorter messages are sent as they are, because they hardly ever shrink."""
 CACHE_BYTES_MAX: Final = 2_097_152
-"""The cache is cleared when it would exceed this size. A larger message is cached on its own."""
+"""The cache is cleared when it would exceed this size. A message above this size becomes the cache's only entry."""
 ENTRY_BYTES: Final = 200
 """The estimated memory overhead of a cache entry."""
 _EMPTY_BLOCK: Final = b"\x00\x00\xff\xff"

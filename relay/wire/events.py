@@ -67,12 +67,12 @@ class Event:
 
     @property
     def codec(self) -> str | int:
-        """The body's codec: its name, or its number when it has none."""
+        """The name of the body's codec, or the codec's number if it has no name."""
         return kinds.CODECS.get(self.message.codec, self.message.codec)
 
     @property
     def value(self) -> Any:
-        """The decoded body: ``str`` for text, the encoded value for json and msgpack, and otherwise ``bytes``.
+        """The decoded body: a ``str`` for text, the parsed value for JSON and MessagePack, and otherwise ``bytes``.
 
         Raises ``BadBody`` or ``FilterError`` if the body is corrupt.
         """
@@ -83,7 +83,7 @@ class Event:
 
     @property
     def sender_user(self) -> str:
-        """The sender's user, as stamped by the server, or '' for an anonymous session or the server itself."""
+        """The sender's user name, as set by the server. It is '' if the sender is anonymous or is the server itself."""
         return str(self.message.get(kinds.FROM_USER, ""))
 
     @property
@@ -98,23 +98,23 @@ class Event:
 
     @property
     def offset(self) -> int | None:
-        """The position in the channel's history within ``epoch``, or None if the channel has no history."""
+        """The message's sequence number in the channel's history, or None if the channel has no history."""
         offset: int | None = self.message.get(kinds.OFFSET)
         return offset
 
     @property
     def epoch(self) -> str:
-        """The incarnation of the channel's history that ``offset`` refers to."""
+        """The ID of the history that ``offset`` refers to. It changes if the history is lost and starts again."""
         return str(self.message.get(kinds.EPOCH, ""))
 
     @property
     def retained(self) -> bool:
-        """Whether it is the channel's last value, sent because the subscription asked for it."""
+        """Whether this is the channel's last value (retained message), which the subscription asked to receive."""
         return bool(self.message.flags & kinds.RETAINED)
 
     @property
     def metadata(self) -> dict[str, str]:
-        """The sender's key-value pairs."""
+        """The key-value pairs that the sender attached to the message."""
         found: dict[str, str] = self.message.get(kinds.METADATA, {})
         return found
 
@@ -138,7 +138,8 @@ class History(msgspec.Struct, frozen=True):
     Attributes:
         first: The oldest stored offset.
         last: The highest offset ever assigned.
-        next: The ``after`` (when reading backwards, ``before``) for the next page, or 0 if there is none.
+        next: The value to pass as ``after`` to get the next page, or 0 if this is the last page. When reading
+            backwards, pass it as ``before``.
         stale: Whether newer events may be missing, because the node could not catch up with its cluster.
     """
 

@@ -1,4 +1,7 @@
-"""The file transfer protocol: four calls, made to another client (``file.…``) or a node's store (``$files.…``).
+"""The messages of the file transfer protocol.
+
+The sender makes the four remote procedure calls shown below. Their names start with ``file.`` if the receiver is
+another client, and with ``$files.`` if it is a node's file store.
 
 ::
 
@@ -7,8 +10,9 @@
     done  transfer           ─▶                               returns once the file is on disk under its name
     cancel transfer          ─▶                               deletes the data received so far
 
-A file is split into 1 MiB chunks, each with a SHA-256 hash. ``root`` is the SHA-256 of the concatenated hashes. The
-header of a piece is: transfer 8 bytes · chunk u32 · offset in the chunk u32 · chunk hash 32 bytes.
+A file is split into 1 MiB chunks, each with a SHA-256 hash. ``root`` is the SHA-256 of the concatenated hashes. Each
+``data`` call carries one *piece* of a chunk. The piece's header contains the transfer ID (8 bytes), the chunk number
+(u32), the offset within the chunk (u32) and the chunk's hash (32 bytes).
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ PIECE_BYTES: Final = 262_144
 WINDOW_BYTES: Final = 3 * PIECE_BYTES
 """The number of bytes that may be in flight when a transfer passes through a node.
 
-By default, a node buffers 1 MiB per receiver.
+It must fit in the node's buffer for the receiver, which holds 1 MiB by default.
 """
 SIZE_MAX: Final = 2**40
 NAME_BYTES_MAX: Final = 200

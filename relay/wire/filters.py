@@ -1,8 +1,8 @@
 """Transfer filters for message bodies: gzip, zstd, crc32c, md5, and any that applications register.
 
-See ``docs/reference/protocol.md`` section 4, "Bodies". Filter lists name the outermost filter first. Checksums precede
-the body and are big-endian. Decompression is incremental and stops at the size limit, which bounds the cost of a
-decompression bomb.
+See ``docs/reference/protocol.md`` section 4, "Bodies". In a list of filters, the outermost filter comes first, which is
+the one that was applied last. A checksum is big-endian and is placed before the body. Decompression is incremental and
+stops at the size limit, which bounds the cost of a decompression bomb.
 """
 
 from __future__ import annotations

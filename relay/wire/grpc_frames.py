@@ -1,7 +1,8 @@
 """Encodes relay's frames as Protocol Buffers messages, for sessions over gRPC.
 
-See ``docs/integrations/grpc.md``, "Sessions". Every frame of ``docs/reference/protocol.md`` has one equivalent. The
-field numbers are derived from the protocol's own, so they never change::
+See ``docs/integrations/grpc.md``, "Sessions". Every frame in ``docs/reference/protocol.md`` corresponds to exactly one
+Protocol Buffers message. The Protocol Buffers field numbers are derived from the numbers of relay's flags and fields,
+so they never change::
 
     1 kind · 2 seq · 3 name · 4 body (JSON) · 5 text · 6 data · 7 codec     16 + bit: flags     100 + id: fields
 """
@@ -27,7 +28,7 @@ KIND, SEQ, NAME, BODY, TEXT, DATA, CODEC = range(1, 8)
 _CODECS: Final = {BODY: kinds.JSON, TEXT: kinds.TEXT}
 _MAPS: Final = frozenset(number for number, (_, type_) in FIELDS.items() if type_ == "map")
 _CHECKED: Final = frozenset(number for number, (_, type_) in FIELDS.items() if type_ in ("map", "filters", "outcome"))
-"""Fields that need validation even in a short frame."""
+"""The fields that ``read`` always validates. Other fields are validated only if the frame could exceed a size limit."""
 _SHORT: Final = 255
 _FROM: Final = (("from_user", "user"), ("from_session", "session"), ("from_device", "device"))
 _STAMPED: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))

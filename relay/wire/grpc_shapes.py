@@ -1,6 +1,7 @@
 """The Protocol Buffers schema of ``Frame``, which carries relay's frames over gRPC.
 
-It is derived from the protocol's tables and needs no optional dependency. ``relay.wire.grpc_frames`` is the codec.
+The schema is derived from the tables in ``relay.wire.kinds``, and can be imported without the protobuf library.
+``relay.wire.grpc_frames`` is the codec.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ Body = TypeVar("Body")
 
 
 class Resume(msgspec.Struct, frozen=True):
-    """A request to resume a session: its ID, its secret, and the number of session frames the client received."""
+    """A request to resume a session. It gives the session's ID and secret, and how many frames the client received."""
 
     session: str
     secret: str
@@ -59,7 +59,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Login(Hello, frozen=True, omit_defaults=True):
-    """A hello with extra options that native clients cannot set.
+    """A handshake request with extra options that cannot be set through relay's own protocol.
 
     Protocol adapters (``relay.dialects.base``) build it on behalf of their clients.
 
@@ -124,7 +124,8 @@ class Goodbye(msgspec.Struct, frozen=True, omit_defaults=True):
 class BindOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     """The body of a bind request, which sets the session's user.
 
-    It holds a token or a user name. Binding by name requires permission. With neither, the session is unbound.
+    It holds either a token or a user name; using a name requires permission. If it holds neither, the session becomes
+    anonymous.
     """
 
     token: str = ""

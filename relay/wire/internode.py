@@ -39,47 +39,56 @@ TO_NODES: Final = frozenset((PROCEDURE, GROUP, TAKE, MARK, MARKED, FRAME_OF, OFF
 class Target(msgspec.Struct, array_like=True, frozen=True):
     """Identifies the recipients of a message on another node, or the action that the node should take.
 
-    ``what`` is one of the following. Types marked * carry no message.
+    ``what`` is the type of the target, and determines the meaning of the other fields. The types are listed below.
+    Those marked * are instructions to the receiving node, and carry no message. Several types concern session
+    migration, in which a session moves from one node to another (see ``relay.core.sessions.migration``).
 
         USER        The sessions of user ``name``, optionally only on ``device``.
-        SESSION     Session ``name``, if the sender (``user``, with the patterns ``may``) may push to its user.
+        SESSION     The session with the ID ``name``, provided that the sender may push to that session's user. ``user``
+                    is the sender, and ``may`` holds patterns for the users that it may push to.
         ALL         Every session in the realm.
         KEPT        A channel with history: store the publication, then deliver it.
-        WATCHERS    The presence watchers of the channel of a ``joined`` or ``left`` message. If ``text`` is set, the
-                    member has migrated, and watchers that already know it are skipped.
-        OPERATE     A call to run the ``relay.admin`` operation ``name`` (see ``remote_requests``). Earlier versions
-                    send it one-way, without a message, to change sessions according to the request ``text``.
+        WATCHERS    The sessions that watch a channel's presence. The message is a ``joined`` or ``left`` event. If
+                    ``text`` is set, the member has only migrated, and sessions that already know the member are
+                    skipped.
+        OPERATE     A call to run the ``relay.admin`` operation ``name`` (see ``remote_requests``). Earlier versions of
+                    relay send this type without a message and expect no reply. In that case, ``text`` holds a request
+                    to change some sessions.
         PROCEDURE   A provider of procedure ``name``.
-        DEVICE *    ``device`` of user ``name`` is starting a session on another node: close the local one. If
-                    ``text`` is set, only report whether it is connected.
+        DEVICE *    A device claim: ``device`` of user ``name`` is starting a session on another node. Close that
+                    device's local session. If ``text`` is set, only report whether the local session is connected.
         CHOSEN      The subscribers of channel ``name`` that match ``audience``.
         GROUP       One member of the shared subscription ``name``.
-        COMMANDS    The client of session ``name`` sent the body to another node. ``text`` is its credential.
-        OLDER *     The device has a session on another node, whose start time and ID are in ``text``. Close the
-                    local session if it is older, unless it is the only one that is connected.
+        COMMANDS    Commands for session ``name``, which its client sent to a node that does not host the session. They
+                    are in the message body, and ``text`` is the client's credential.
+        OLDER *     The device also has a session on another node, and ``text`` holds that session's start time and ID.
+                    If only one of the two sessions is connected, keep that one. Otherwise keep the newer one.
         TAKE        A call to hand over the session named in the message (``relay.core.sessions.migration``).
-        MARK *      Session ``name`` is migrating from the node with ID prefix ``text`` to the requesting node. Send
-                    MARKED to both.
-        MARKED *    A barrier: the sender's later messages go to the new location of session ``name``.
-        FRAME_OF    A frame from the client of the migrated session ``name``, about a call still pending locally.
+        MARK *      Session ``name`` is migrating to the node that sent this target. ``text`` is the session ID prefix
+                    of its old node. Send MARKED to both the old and the new node.
+        MARKED *    A marker in the sending node's stream. That node's later messages for session ``name`` are delivered
+                    by the session's new node.
+        FRAME_OF    A frame from the client of session ``name``, which has migrated away. The frame concerns a call that
+                    is still pending on the receiving node.
         OFFER *     Take over session ``name``, because its node is about to stop. Without a name, only report
                     whether the receiving node will keep running.
         ROOM        Traffic between room ``name`` and session ``text``, or a call about rooms (``relay.core.rooms``).
         DIRECT      A signaling step of a peer-to-peer call, for session ``text`` (``relay.nat.signaling``).
         BEHIND *    Reply once pending outgoing migrations have finished (``migration.barrier``).
         ARRIVED *   Reply once pending incoming migrations have finished.
-        OWNER *     Session ``name`` now sends from the requesting node (``migration.fences``). ``text`` numbers
-                    these announcements.
+        OWNER *     Announces that session ``name`` is now hosted by the node that sent this target
+                    (``migration.fences``). ``text`` is the announcement's sequence number.
 
-    The meaning of ``text`` depends on the type, so prefer the ``for_…`` constructors and the named properties. Room
-    traffic and forwarded pushes use the field directly, because they are on the per-message path.
+    The meaning of ``text`` depends on the type, so prefer the ``for_…`` constructors and the named properties. The code
+    for game rooms and forwarded pushes uses the fields directly, because it runs for every message and must be fast.
 
     Attributes:
         deadline_ms: The deadline of a call.
         node: A bitmask of destination nodes, used only by the sender.
         audience: A subscriber filter, for CHOSEN and KEPT.
         way: The ID under which all nodes trace the message, if it is traced.
-        move: Identifies one migration of the session. DEVICE and OLDER use it for a flag.
+        move: Identifies one migration of the session. DEVICE and OLDER targets store a flag in this field instead (see
+            ``repeated`` and ``connected``).
     """
 
     what: int
@@ -106,7 +115,10 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
 
     @classmethod
     def for_repeated_claim(cls, user: str, device: str | None) -> Target:
-        """Build a DEVICE target that responds to a message from the receiving node, and so is known to be recent."""
+        """Build a DEVICE target that repeats an earlier claim.
+
+        It is sent in response to a message from the receiving node, which therefore knows that the claim is recent.
+        """
         return cls(DEVICE, user, device, move="repeated")
 
     @classmethod
@@ -141,57 +153,60 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def announcement(self) -> int:
-        """OWNER: the number of the announcement."""
+        """For an OWNER target, the sequence number of the announcement that the session has a new node."""
         return int(self.text)
 
     @property
     def request(self) -> str:
-        """OPERATE: the encoded request."""
+        """For an OPERATE target, the encoded request."""
         return self.text
 
     @property
     def check_only(self) -> bool:
-        """DEVICE: whether to report that the device is connected instead of closing its session."""
+        """For a DEVICE target, whether to report that the device is connected instead of closing its session."""
         return bool(self.text)
 
     @property
     def age(self) -> str:
-        """OLDER: the start time and ID of the other session. Older sessions sort first."""
+        """For an OLDER target, the start time and ID of the other session. Older sessions sort first."""
         return self.text
 
     @property
     def repeated(self) -> bool:
-        """DEVICE: whether this is a repeated claim."""
+        """For a DEVICE target, whether it was built by ``for_repeated_claim``."""
         return bool(self.move)
 
     @property
     def connected(self) -> bool | None:
-        """OLDER: whether the other session is connected, or None if its node does not report that."""
+        """For an OLDER target, whether the other session is connected. None if its node does not report that."""
         return self.move == "connected" if self.move else None
 
     @property
     def credential(self) -> str:
-        """COMMANDS: the secret with which the client proves that the session is its own."""
+        """For a COMMANDS target, the secret with which the client proves that it owns the session."""
         return self.text
 
     @property
     def session_id(self) -> str:
-        """DIRECT: the session that the signaling step is for."""
+        """For a DIRECT target, the ID of the session that receives the signaling message."""
         return self.text
 
     @property
     def migrated(self) -> bool:
-        """WATCHERS: whether the member has migrated, rather than newly joined."""
+        """For a WATCHERS target, whether the member has migrated, rather than newly joined."""
         return bool(self.text)
 
     @property
     def origin_prefix(self) -> str:
-        """MARK: identifies the node that the session is leaving, by the prefix of that node's session IDs."""
+        """For a MARK target, the session ID prefix that identifies the node that the session is leaving."""
         return self.text
 
     @property
     def linked_nodes(self) -> str:
-        """MARKED: the nodes that the session's new node is linked to. See ``OutgoingMigration.marked``."""
+        """For a MARKED target, the nodes that the session's new node is linked to.
+
+        See ``OutgoingMigration.marked``.
+        """
         return self.text
 
 
@@ -202,7 +217,7 @@ PARTS: Final = "parts"
 CALLS: Final = "calls"
 """Feature flag: the node supports the target ``DIRECT``."""
 SESSIONS: Final = "sessions"
-"""Feature flag: the node's shard groups store persistent sessions."""
+"""Feature flag: the node stores persistent sessions in the Raft groups of its shards."""
 LED: Final = "led"
 """Feature flag: in-memory histories are held by the leaders of Raft groups."""
 ORDER: Final = "order"
@@ -218,7 +233,10 @@ WORKERS_MAX: Final = 64
 
 
 def process_of(node: int, worker: int) -> int:
-    """Return the process number that identifies a worker on links. For worker 0 it equals the node number."""
+    """Return the process number, which identifies a worker process to other nodes.
+
+    For worker 0, it equals the node number.
+    """
     return node | worker << NODE_BITS
 
 
@@ -238,7 +256,8 @@ class NodeInfo(NamedTuple):
     Attributes:
         bit: The bit that stands for this node in bitmasks of nodes, or 0 if the node is unreachable.
         knows: The feature flags that the node's version supports.
-        unlisted: Whether the node's presence lists are being fetched again, for the channels that are watched locally.
+        unlisted: Whether the local node is still refreshing its copy of this peer's presence lists. It keeps such lists
+            for the channels whose presence its own sessions watch.
     """
 
     node: int
@@ -252,9 +271,9 @@ class MessageOrigin:
 
     Attributes:
         node: A bitmask with only the sending node's bit set, or 0 if there is no such node.
-        sent_after: For a device claim, the earliest time at which it may have been sent.
-        when_stored: Set if the current reactor iteration has changed persistent sessions. Pass it a function to run
-            once those changes are durable.
+        sent_after: For a ``DEVICE`` target, the earliest time at which the other node may have sent it.
+        when_stored: None, unless persistent sessions have changed in the current reactor iteration. In that case,
+            ``when_stored(callback)`` runs ``callback`` once those changes are durable.
     """
 
     __slots__ = ("node", "sent_after", "when_stored")
@@ -283,8 +302,8 @@ class QueueRequest(msgspec.Struct, array_like=True, frozen=True):
         key: The idempotency key of an enqueue, remembered for at least ``key_s`` seconds.
         held: The messages that a previous leader delivered to the consumer, and that the consumer still holds.
         away: Whether the consumer's session is disconnected and waiting to be resumed.
-        anew: Whether ``held`` is the complete list. If so, the consumer's node forwards no further messages until it
-            receives the reply.
+        anew: Whether ``held`` lists every message that the consumer holds. If so, the consumer's node forwards no
+            further messages until it receives the reply.
     """
 
     what: int = FRAME
@@ -302,7 +321,7 @@ class DeliveryTally(msgspec.Struct, frozen=True):
     Attributes:
         addressed: The number of sessions that it was addressed to.
         reached: The number of sessions that it reached.
-        unsure: The number of nodes that were lost before reporting, and may have delivered it.
+        unsure: The number of nodes that became unreachable before they reported. They may have delivered the message.
         error: The error with which a node rejected it, if any.
     """
 
@@ -325,8 +344,8 @@ class PresenceQuery(msgspec.Struct, array_like=True, frozen=True):
     Attributes:
         what: ``MEMBERS`` lists channel ``name`` and returns ``Members``, without the list if ``limit`` is 0.
             ``PRESENCE`` looks up user ``name`` and returns ``UserPresence``.
-        watch: Whether join and leave events will follow. If so, the result must agree with the events sent so far: it
-            includes every member that has joined and not left, even if the member's node is currently unreachable.
+        watch: Whether join and leave events will follow. If so, the result must agree with the events sent so far. It
+            then includes every member that has joined and not left, even if the member's node is currently unreachable.
     """
 
     what: str

@@ -1,8 +1,8 @@
 """Repairs the invalid JSON that common serializers write for unusual values.
 
 ``JSON.stringify`` writes half a surrogate pair for a string that was cut inside an emoji, and Python's ``json`` writes
-``NaN`` and ``Infinity``. msgspec rejects both. A decoder calls ``repaired`` after its first attempt has failed, so that
-such a value does not cost the client its connection.
+``NaN`` and ``Infinity``. msgspec rejects both. A client should not be disconnected for sending such a value, so a
+decoder that fails to parse its input calls ``repaired`` and tries again.
 """
 
 from __future__ import annotations

@@ -18,10 +18,10 @@ Fields = dict[int, Any]
 
 
 class Sender(msgspec.Struct, frozen=True, gc=False):
-    """The sender's identity, stamped by the server and shared by all messages of a session.
+    """The sender's identity, which the server attaches to each message. A session's messages share one instance.
 
     ``binary`` and ``json`` cache the encoded ``from_…`` fields (see ``relay.wire.binary.stamp`` and
-    ``relay.wire.text.stamp_json``), so that stamping a message only concatenates bytes.
+    ``relay.wire.text.stamp_json``), so that they are not encoded again for every message.
     """
 
     realm: str
@@ -69,10 +69,11 @@ class Message(msgspec.Struct, gc=False):
 
 
 def counted(message: Message, apart: int) -> Message:
-    """Return ``message`` with the flags in ``apart`` cleared, so that it is not sent out of band.
+    """Return a version of ``message`` that is sent on the session's ordered stream rather than out of band.
 
-    The result travels on the session's ordered stream, and counts towards the position from which a session resumes.
-    This keeps messages in order when they are resent after a resume or returned from history.
+    ``apart`` is a bitmask of the flags that make the transport send a message out of band. They are cleared in the
+    result, which is therefore included in the frame count that is used to resume the session. This keeps messages in
+    order when they are resent after a reconnect or replayed from a channel's history.
     """
     if not is_loose(message, apart):
         return message
@@ -82,8 +83,8 @@ def counted(message: Message, apart: int) -> Message:
 def place_of(message: Message) -> str:
     """Return a key made of the message's kind, name and conflation key.
 
-    A newer message with the same key replaces this one. Names cannot contain control characters, so the key is
-    unambiguous.
+    A newer message with the same key supersedes this one. A newline separates the name from the conflation key, which
+    is unambiguous because names cannot contain control characters.
     """
     return f"{message.kind} {message.name}\n{message.get(CONFLATION_KEY, '')}"
 
@@ -91,7 +92,7 @@ def place_of(message: Message) -> str:
 def latest_key(message: Message) -> str | None:
     """Return the message's ``place_of`` key if it has the ``LATEST`` flag, or else None.
 
-    Of the out-of-band messages with the same key, only the newest is delivered.
+    If several out-of-band messages have the same key, only the newest is delivered.
     """
     return place_of(message) if message.flags & LATEST else None
 
@@ -99,7 +100,7 @@ def latest_key(message: Message) -> str | None:
 def is_loose(message: Message, apart: int = UNRELIABLE) -> bool:
     """Return whether ``message`` travels out of band, that is, outside the session's ordered stream.
 
-    Such a message does not count towards the position from which a session resumes. ``apart`` holds the flags that make
-    this transport send a message out of band. For a lossy transport, that is ``UNRELIABLE``.
+    Such a message is not included in the frame count that is used to resume the session. ``apart`` is a bitmask of the
+    flags that make the transport send a message out of band. For a lossy transport, it is ``UNRELIABLE``.
     """
     return bool(message.flags & apart) and not message.seq and message.kind >= SESSION_KIND_MIN

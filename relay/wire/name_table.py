@@ -1,10 +1,13 @@
-"""A table of values keyed by name and searched by pattern: the inverse of ``relay.wire.names.PatternTable``.
+"""Stores values under channel names, and finds those whose name matches a wildcard pattern.
 
     pos.7  pos.8  home.hall.temp          pos.*        ─▶ pos.7  pos.8
                                           home.**      ─▶ home.hall.temp
 
-Names are indexed by up to ``DEPTH`` leading segments, excluding the last. The cost of a lookup therefore depends only
-on the names that share the pattern's prefix, and no name needs more than ``DEPTH`` nodes.
+``relay.wire.names.PatternTable`` does the reverse: it stores patterns and is searched by name.
+
+The names are kept in a trie, which is indexed by every segment of a name except the last, to a maximum of ``DEPTH``
+segments. The cost of a lookup therefore depends only on the names that share the pattern's prefix, and no name adds
+more than ``DEPTH`` trie nodes.
 """
 
 from __future__ import annotations

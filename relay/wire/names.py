@@ -2,17 +2,20 @@
 
 See ``docs/reference/protocol.md`` section 4. A name is 1-255 bytes of UTF-8 without control characters, made of
 segments (possibly empty) joined by ``.``. In a pattern, the segment ``*`` matches exactly one segment and a final
-``**`` matches one or more. Names contain neither.
+``**`` matches one or more. A name cannot contain either wildcard.
 
 ``to_name`` and ``to_text`` convert to and from the topic syntax of other protocols::
 
     text  news/a.b      MQTT     separator /  ─▶  name  news.a%2Eb  ─▶  separator :  news:a.b   Centrifuge
           100%/$x/*                                     100%25.$x.%2A               100%:$x:*
 
-``to_name`` replaces the separator with ``.``. It percent-encodes, as UTF-8, a leading ``$`` and any ``%``, ``.``, ``*``
-or control character within a segment. ``to_text`` reverses exactly these changes, so text survives a round trip.
-Characters that the other protocol cannot represent (its separator inside a segment, or a forbidden character) appear
-there as ``%XX``. Pattern subscribers see such names, but that protocol cannot address them.
+``to_name`` replaces the separator with ``.``. It also percent-encodes a leading ``$``, and the UTF-8 bytes of any
+``%``, ``.``, ``*`` or control character within a segment. ``to_text`` reverses exactly these changes, so text survives
+a round trip.
+
+A name may contain a character that the other protocol cannot represent, such as that protocol's separator inside a
+segment. ``to_text`` writes such a character as ``%XX``. Clients of that protocol can receive messages from the channel
+through a wildcard subscription, but cannot refer to the channel by name.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from relay.errors import BadName, Denied
 
 NAME_BYTES_MAX: Final = 255
 GROUP_PREFIX: Final = "$group."
-"""Marks a shared subscription, ``$group.NAME.PATTERN``, in which each message goes to one member."""
+"""The prefix of a shared subscription, ``$group.NAME.PATTERN``. Each message goes to only one of its subscribers."""
 # Limits of a table's match cache: the number of names, and the total number of values.
 CACHED_NAMES_MAX: Final = 4096
 CACHED_VALUES_MAX: Final = 65_536
@@ -145,10 +148,10 @@ def to_text(name: str, separator: str = ".", forbidden: str = "") -> str:
 
 
 def cached_by_name(convert: Callable[[str], T]) -> Callable[[str], T]:
-    """Cache a function of a name that a client supplies.
+    """Cache the results of ``convert``, a function whose argument is a name supplied by a client.
 
-    Unlike ``lru_cache``, this bounds memory: the result for text that is too long to be a name is not stored. A hit
-    costs one dictionary lookup.
+    Unlike ``lru_cache``, this bounds memory: the result for text that is too long to be a name is not stored. A cache
+    hit costs one dictionary lookup.
     """
 
     class Cache(dict[str, T]):
@@ -219,8 +222,9 @@ class PatternTable(Generic[T]):
     therefore adds at most two nodes. ``match`` visits each node at most once, so it takes at most two steps for each
     pattern that matches a prefix of the name.
 
-    Without compression, patterns that begin with every combination of ``a`` and ``*`` would be costly. Each of the 2^n
-    combinations would be followed, one segment at a time, to the end of the name.
+    The compression guards against a worst case. Suppose that the table holds all 2^n patterns whose first n segments
+    are each either ``a`` or ``*``. To match the name ``a.a.a…``, an uncompressed trie would follow every one of those
+    patterns, one segment at a time, to the end of the name.
 
     Results for up to ``names_max`` names are cached until the table changes. ``len`` returns the number of (pattern,
     value) pairs.
@@ -297,7 +301,10 @@ class PatternTable(Generic[T]):
             path[-1].following[node.segments[0]] = only
 
     def match(self, name: str) -> list[T]:
-        """Return the values of all patterns that match ``name``, once per pattern. Do not modify the list."""
+        """Return the values of all patterns that match ``name``. Do not modify the list.
+
+        A value that is stored under several matching patterns appears once for each of them.
+        """
         found = self._cache.get(name)
         if found is None:
             found = self._find(name) if self._size else []

@@ -3,8 +3,8 @@
     File ─▶ text(file)                 for readers and code generators
          └▶ GeneratedClasses(file)     google.protobuf classes and reflection descriptors (extra ``grpc``)
 
-Source: https://protobuf.dev/reference/protobuf/proto3-spec. A field without a label has implicit presence: its zero
-value is the same as its absence.
+Source: https://protobuf.dev/reference/protobuf/proto3-spec. A field without a label has implicit presence, which means
+that a zero value cannot be distinguished from an absent field.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Label = Literal["", "optional", "repeated", "map"]
 """A field's label. ``map`` means a map from strings to the field's type."""
 
 SCALARS: Final = {"double": 1, "int64": 3, "uint64": 4, "bool": 8, "string": 9, "bytes": 12, "uint32": 13, "int32": 5}
-"""The numbers of ``FieldDescriptorProto.Type``."""
+"""Maps the name of each scalar type to its number in ``FieldDescriptorProto.Type``."""
 MESSAGE_TYPE: Final = 11
 ENUM_TYPE: Final = 14
 COMMENT_LETTERS_MAX: Final = 110

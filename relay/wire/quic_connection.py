@@ -2,18 +2,21 @@
 
 aioquic does no I/O: it consumes datagrams and the time, and produces datagrams and a deadline. The changes are:
 
-    Receive windows      They stay a fixed distance ahead of delivered data and do not advance while paused. aioquic
-                         doubles a window whenever half is used, so a peer that has sent a gigabyte could leave a
-                         gigabyte gap in a buffer. Unidirectional streams carry one frame, so theirs never advance.
+    Receive windows      aioquic doubles a window whenever half of it is used. A peer that has sent a gigabyte could
+                         then skip ahead by another gigabyte, and force the allocation of a buffer of that size. Here, a
+                         window stays a fixed distance ahead of the delivered data, and does not advance while the
+                         connection is paused. A unidirectional stream carries only one frame, so its window never
+                         advances.
     Client certificates  Requested if the server's configuration sets ``verify_mode``. The caller verifies them.
     Streams              One bidirectional stream (the session) and ``streams_max`` concurrent unidirectional ones.
-    Acknowledgements     Sent at once when two or more packets arrive together (RFC 9000, 13.2.2) or a reply goes out
-                         in the same reactor iteration. aioquic waits a millisecond.
+    Acknowledgements     Sent at once when two or more packets arrive together (RFC 9000, 13.2.2) or a reply goes out in
+                         the same reactor iteration. aioquic would wait a millisecond.
     Logging              Disabled.
-    Pacing               In steps of ``PACER_GRAIN_S``. Event loop timers are no finer, so shorter waits would spin.
+    Pacing               The pacer waits at least ``PACER_GRAIN_S``. Event loop timers cannot measure shorter times, so
+                         a shorter wait would become a busy loop.
 
-This is the only module that uses aioquic's private API. pyproject.toml bounds the version, and this module's tests fail
-if a name disappears.
+This is the only module that uses aioquic's private API. pyproject.toml restricts the version of aioquic, and this
+module's tests fail if a private name that it uses disappears.
 """
 
 from __future__ import annotations
@@ -80,7 +83,7 @@ class _Pacer(QuicPacketPacer):
 
 
 class _Ids(list[QuicConnectionId]):
-    """A list of connection IDs that rewrites each ID with ``named`` as aioquic adds it."""
+    """A list of connection IDs. Each ID that aioquic appends is first converted by the function ``named``."""
 
     def __init__(self, named: Callable[[bytes], bytes], first: QuicConnectionId) -> None:
         super().__init__((first,))
@@ -98,7 +101,7 @@ class BoundedConnection(QuicConnection):
     Args:
         streams_max: The maximum number of concurrent unidirectional streams from the peer.
         stream_bytes_max: The maximum size of each such stream.
-        named: Converts aioquic's random connection IDs to the IDs to use.
+        named: A function that takes a random connection ID from aioquic and returns the ID to use instead.
     """
 
     def __init__(
@@ -254,6 +257,7 @@ class BoundedConnection(QuicConnection):
 def release(connection: BoundedConnection) -> None:
     """Break the reference cycles of a closed connection, which must not be used afterwards.
 
-    A node runs the garbage collector so rarely that closed connections would accumulate, at 150 KB each.
+    A node rarely runs the garbage collector. Without this function, closed connections would accumulate, at 150 KB
+    each.
     """
     vars(connection).clear()

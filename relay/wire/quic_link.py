@@ -1,13 +1,15 @@
 """Maps relay's protocol onto one QUIC connection, for both client and server. Does no I/O.
 
-    stream 0          The session: relay's stream protocol, binary or JSON, as over TCP.
-    unidirectional    One ``independent`` binary frame per stream, without a length prefix.
-    DATAGRAM          Number (2 bytes), key (2) and one ``unreliable`` frame. A non-zero key means the ``latest``
-                      flag: a frame with an older number than another of the same key is dropped.
+    stream 0          The session stream. It carries relay's protocol in binary or JSON form, as TCP would.
+    unidirectional    Each stream carries one binary frame with the ``independent`` flag and no length prefix.
+    DATAGRAM          A sequence number (2 bytes), a key (2 bytes) and one frame with the ``unreliable`` flag. The key
+                      is non-zero if the frame also has the ``latest`` flag. The receiver drops such a frame if it has
+                      already received a newer one with the same key.
 
-Out-of-band frames are never counted for resume, even if they fall back to another route. An unreliable frame that does
-not fit in a packet gets its own stream. If no stream can be opened or the frame exceeds the peer's limit, it uses the
-session stream.
+Independent and unreliable frames are called *out of band*, because they normally bypass the session stream. An
+unreliable frame that does not fit in a packet is sent on a unidirectional stream. If no such stream can be opened, or a
+frame exceeds the peer's limit for one, the frame is sent on the session stream. Whichever route it takes, an
+out-of-band frame is not included in the frame count that is used to resume the session.
 
 See ``docs/integrations/quic.md``.
 """
@@ -31,9 +33,9 @@ APART: Final = kinds.UNRELIABLE | kinds.INDEPENDENT
 """Flags of messages that travel out of band, outside the session stream."""
 DATAGRAM_HEAD: Final = Struct(">HH")
 DATAGRAMS_WAITING_MAX: Final = 256
-"""The number of unreliable frames that may wait for the congestion window before the oldest is dropped."""
+"""How many unreliable frames may wait for space in the congestion window. Beyond that, the oldest is dropped."""
 KEYS_MAX: Final = 1024
-"""The number of ``latest`` keys to track. The oldest key is evicted first."""
+"""How many keys of frames with the ``latest`` flag the receiver remembers. The oldest key is evicted first."""
 FLAGS_AT: Final = 2
 """The offset of a frame's two flag bytes."""
 NO_ERROR: Final = 0
@@ -59,8 +61,7 @@ class Sink(Protocol):
         """Handle the end of the connection or of the session stream."""
 
     def named(self, connection_id: bytes, yes: bool) -> None:
-        """Handle a change to the local connection IDs: ``connection_id`` was issued if ``yes``, and otherwise retired.
-        """
+        """Handle a local connection ID that was issued (``yes`` is True) or retired (``yes`` is False)."""
 
 
 class QuicLink:

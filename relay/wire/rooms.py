@@ -4,10 +4,15 @@
            ◀─ push $room.state: StateUpdate  lossy: each is based on a state that the client has confirmed
            ◀─ push $room.event, $room.left   ── call $room.ask, $room.leave, $room.list
 
-A delta is an object that is merged into the old state. Objects are merged key by key; any other value, including a
-list, replaces the old one. ``gone`` lists the paths of deleted keys, so null is an ordinary value.
+A push is a one-way message, and may be lost. The client therefore repeats its input until a state update confirms it,
+and the room bases each update on a state that the client has confirmed.
 
-Where frames must fit in a datagram, a larger update or event is split into several ``$room.piece`` pushes.
+A delta is a JSON object that is merged into the old state. Objects are merged key by key; any other value, including a
+list, replaces the old one. Deleted keys are listed separately, by their paths, in ``gone``. Null is therefore an
+ordinary value and does not mean deletion.
+
+On a transport whose frames must fit in a datagram, a larger update or event is split into several ``$room.piece``
+pushes.
 """
 
 from __future__ import annotations
@@ -52,7 +57,8 @@ class JoinCriteria(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     """A request to join a room.
 
     Attributes:
-        room: A room name, or a room class's pattern to match any room with these ``properties``.
+        room: A room name, or the wildcard pattern of a room class. A pattern selects any room of that class that has
+            the given ``properties``.
         join: Whether an existing room is acceptable.
         create: Whether a new room may be created.
         key: The key of a reserved seat.
@@ -169,7 +175,10 @@ def changed(old: State, found: State, gone: Iterable[Sequence[str]] = ()) -> Sta
 
 
 def pieces(body: bytes, picture: bool, size: int) -> Iterator[bytes]:
-    """Split ``body`` into ``$room.piece`` bodies with up to ``size`` bytes of data each."""
+    """Split ``body`` into ``$room.piece`` bodies with up to ``size`` bytes of data each.
+
+    ``picture`` is True for a state update and False for an event.
+    """
     known, count = zlib.crc32(body), -(-len(body) // size)
     for place in range(count):
         yield PIECE_HEAD.pack(known, picture, place, count) + body[place * size : (place + 1) * size]

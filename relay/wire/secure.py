@@ -1,7 +1,7 @@
 """The handshake of the secure channel, which establishes authenticated keys for connections without TLS.
 
-``docs/integrations/secure-channel.md`` specifies the format. Three messages are followed by records
-(``secure_records``)::
+``docs/integrations/secure-channel.md`` specifies the format. The handshake has three messages. All later data travels
+in encrypted records (``relay.wire.secure_records``)::
 
     client                                                server
       hello  version, suites, ephemeral ───────────────▶
@@ -39,7 +39,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from relay.errors import RemoteProtocolError, Unauthenticated
 
 PREFACE: Final = b"\xd2RLS"
-"""The first bytes of a stream, which the handshake follows."""
+"""The bytes that a client sends at the start of a stream, before the handshake."""
 VERSION: Final = 1
 AES_256_GCM: Final = 1
 CHACHA20_POLY1305: Final = 2
@@ -47,7 +47,7 @@ SUITES: Final[dict[int, type[AESGCM] | type[ChaCha20Poly1305]]] = {
     AES_256_GCM: AESGCM,
     CHACHA20_POLY1305: ChaCha20Poly1305,
 }
-"""Suites by number, the preferred one first."""
+"""The cipher suites by number, in order of preference."""
 MESSAGE_BYTES_MAX: Final = 1024
 """The maximum size of a handshake message, including any future extensions."""
 

@@ -1,14 +1,16 @@
 """The record layer of the secure channel, which encrypts streams and datagrams after the handshake.
 
-See ``docs/integrations/secure-channel.md``. Each direction has a secret, from which its key, its IV and the next secret
-are derived. Thanks to rekeying, a stolen key cannot decrypt records sent under earlier keys::
+See ``docs/integrations/secure-channel.md``. Each direction has its own secret. The encryption key, the IV and the next
+secret are derived from it. The sender regularly switches to the next secret (rekeying), so a stolen key cannot decrypt
+records that were sent under earlier keys. The period in which one key is used is called an *epoch*::
 
     stream     length u16 | ciphertext                  top bit of length: a control record (1 rekey, 2 end)
     datagram   epoch u8 · number u56 | ciphertext       epoch: the number of key changes, modulo 256
 
 The nonce is the IV with its last eight bytes XORed with the record number (RFC 8446 section 5.3). The header is
-authenticated as associated data. Streams do not transmit record numbers, so a lost, duplicated or reordered record
-fails to decrypt. For datagrams, a replay window accepts each number once.
+authenticated as associated data. On a stream, both sides count the records instead of transmitting their numbers.
+Decryption therefore fails if a record is lost, duplicated or reordered. A datagram carries its number, and the receiver
+accepts each number only once.
 """
 
 from __future__ import annotations
@@ -32,9 +34,9 @@ REKEY_RECORDS: Final = 2**32
 REKEY_S: Final = 3600.0
 """The maximum lifetime of a key. The I/O layer enforces it by calling ``rekey``."""
 REPLAY_WINDOW: Final = 1024
-"""How many numbers a datagram may lag behind the newest one and still be accepted.
+"""A datagram is accepted only if its number is less than this far behind the highest number received.
 
-Long network paths can reorder UDP by a few hundred packets.
+On a long network path, a UDP packet can be overtaken by a few hundred others.
 """
 
 _CONTROL: Final = 0x8000
@@ -230,7 +232,10 @@ class DatagramOpener:
         self.refused = 0
 
     def open(self, datagram: bytes, context: bytes = b"") -> bytes | None:
-        """Return the plaintext, or None if the datagram is invalid. Never raises, since anyone can send one."""
+        """Return the plaintext, or None if the datagram is invalid.
+
+        This never raises an exception, because anyone can send an invalid datagram.
+        """
         head = datagram[:DATAGRAM_HEAD_BYTES]
         word = int.from_bytes(head)
         number = word & (1 << _NUMBER_BITS) - 1

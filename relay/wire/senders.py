@@ -1,4 +1,7 @@
-"""Builds a session's ``Sender``, with the ``from_…`` fields pre-encoded as both binary and JSON."""
+"""Builds the ``Sender`` object that identifies a session as the source of its messages.
+
+The identifying ``from_…`` fields are encoded in advance, in both the binary and the JSON form of the protocol.
+"""
 
 from __future__ import annotations
 

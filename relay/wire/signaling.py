@@ -11,13 +11,16 @@ import msgspec
 from msgspec import Meta
 
 PUNCH: Final = "punch"
-"""The transport of Python clients: UDP hole punching. A client that lists no transport is a browser."""
+"""The name of the transport that Python clients support, which is UDP hole punching.
+
+A client that announces no supported transports is taken to be a browser.
+"""
 
 Ways = Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=8)]
 
 
 class CallInvite(msgspec.Struct, omit_defaults=True):
-    """Describes a call and the remote party to each participant.
+    """Information about a call and the other party. The node sends one to each of the two participants.
 
     Attributes:
         stun: STUN servers, from which a client can learn its public address.

@@ -1,7 +1,8 @@
 """Loads the optional C implementations of binary, WebSocket and TLS framing. Everything also works without them.
 
-``relay/wire/_plain.c`` documents the functions. Each is None if the extension was not built (there was no C compiler at
-installation), belongs to another version of relay, or is disabled by the ``RELAY_PURE`` environment variable.
+``relay/wire/_plain.c`` documents the functions. This module exports None in place of each function if the extension is
+unavailable. That happens if there was no C compiler at installation, if the extension was built for another version of
+relay, or if the ``RELAY_PURE`` environment variable is set.
 """
 
 from __future__ import annotations

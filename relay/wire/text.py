@@ -1,12 +1,14 @@
 """Encodes and decodes the JSON form of relay's protocol, which has one object per message.
 
-See ``docs/reference/protocol.md`` section 2, "JSON form". Every message has one equivalent in the binary form. An
-inline ``body`` keeps its original bytes.
+See ``docs/reference/protocol.md`` section 2, "JSON form". Every message corresponds to exactly one message in the
+binary form. A JSON body is embedded under the ``body`` key, and its original bytes are preserved.
 
-msgspec accepts duplicate keys, and skips unknown ones without validating their UTF-8. This module therefore validates
-the UTF-8 of the whole input itself, and detects duplicate or skipped keys by counting colons. Each top-level pair
-accounts for one colon plus those in its value, so if the pairs that were read account for every colon, none was skipped
-or overwritten.
+The JSON parser, msgspec, silently accepts duplicate keys. It also skips unknown keys without validating their UTF-8.
+This module therefore validates the UTF-8 of the whole input itself.
+
+It detects duplicate and skipped keys by counting colons. Each top-level key-value pair contains one colon, plus any
+colons in its value. If the pairs that msgspec returned contain as many colons as the whole input, then no pair was
+skipped or overwritten.
 """
 
 from __future__ import annotations
@@ -160,7 +162,7 @@ _KINDS: Final = {number: b'{"kind":"%b"' % name.encode() for number, name in kin
 
 
 def stamp_json(sender: Sender) -> bytes:
-    """Encode the ``from_…`` keys of ``sender`` as an object fragment, for ``Sender.json``."""
+    """Encode the ``from_…`` keys that identify ``sender`` as part of a JSON object. ``Sender.json`` caches this."""
     values = ((kinds.FROM_USER, sender.user), (kinds.FROM_SESSION, sender.session), (kinds.FROM_DEVICE, sender.device))
     return b"".join([_WRITERS[number][0] + _to_json(text) for number, text in values if text])
 
@@ -176,7 +178,7 @@ def encode_line(message: Message) -> bytes:
 
 
 def _encode(message: Message, line_end: bytes) -> bytes:
-    """Encode ``message`` followed by ``line_end``. If that is not empty, the result has no other newline."""
+    """Encode ``message`` and append ``line_end``. If a line ending is given, the JSON itself contains no newline."""
     kind = message.kind
     head = _KINDS.get(kind) or b'{"kind":%d' % kind
     if message.seq:
@@ -276,8 +278,14 @@ _NESTED: Final = ("body", *(name for name, type_ in FIELDS.values() if type_ == 
 def decode_json(data: bytes) -> Message:
     """Decode one JSON object, ignoring surrounding whitespace. Raises ``RemoteProtocolError`` if it is malformed.
 
-    An unknown critical key, or an unknown kind, flag, codec or filter name, puts an error message in the ``REFUSE``
-    field. So does a lone surrogate in the name. Elsewhere, it is replaced, as is NaN (``relay.wire.lenient_json``).
+    Some problems cause only this one message to be rejected. They are reported by storing an error message in the
+    result's ``REFUSE`` field:
+
+    - an unknown key that is marked as critical;
+    - an unknown kind, flag, codec or filter name;
+    - a lone surrogate in the message's name.
+
+    Lone surrogates in other strings are replaced, and so is NaN (see ``relay.wire.lenient_json``).
     """
     try:
         if not data.isascii():
@@ -310,7 +318,7 @@ def decode_json(data: bytes) -> Message:
 
 
 def _decode_repaired(original: bytes) -> Message:
-    """Decode a message that is not valid JSON as it stands."""
+    """Repair a message that is not strictly valid JSON, and then decode it."""
     data = repaired(original)
     head = _head(data)
     message = _decode_pairs(data, head)

@@ -95,7 +95,10 @@ def fields_of_headers(parent: bytes, state: bytes) -> Fields:
 
 
 def continued(fields: Fields | None, cause: Fields | None) -> Fields | None:
-    """Return ``fields`` with the trace context of ``cause`` added. If ``fields`` already has one, it is kept."""
+    """Return ``fields`` with the trace context copied from ``cause``, the fields of the triggering message.
+
+    If ``fields`` already has a trace context, it is returned unchanged.
+    """
     if not cause or kinds.TRACEPARENT not in cause or (fields and kinds.TRACEPARENT in fields):
         return fields
     trace: Fields = {number: cause[number] for number in (kinds.TRACEPARENT, kinds.TRACESTATE) if number in cause}

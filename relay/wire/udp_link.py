@@ -9,9 +9,13 @@ Client and server both use it, and it does no I/O. See ``docs/integrations/udp.m
                                       └─────────────┘
     receive ─▶ reliable: in order, once each · unreliable: on arrival · latest: only the newest of its stream
 
-The caller supplies datagrams and the time (``now``, monotonic seconds), sends the output of ``transmit``, and calls
-``timer`` when ``next_timer`` is due. ``WINDOW_MAX`` bounds the receive buffer. The caller must bound the send queue by
-checking ``waiting_bytes``.
+``number`` is the packet number, and ``ack`` and ``acks`` acknowledge the peer's packets. For a reliable frame,
+``place`` is its sequence number. A ``latest`` frame is an unreliable frame that supersedes earlier frames with the same
+stream ID, such as a player's position. Its ``place`` holds the stream ID and a counter, 16 bits each.
+
+The caller supplies datagrams and the time (``now``, in seconds on a monotonic clock). It sends the output of
+``transmit``, and calls ``timer`` when ``next_timer`` is due. ``WINDOW_MAX`` bounds the receive buffer. The caller must
+bound the send queue by checking ``waiting_bytes``.
 """
 
 from __future__ import annotations
@@ -39,7 +43,10 @@ ACKS_BITS: Final = 64
 WINDOW_FIRST: Final = 32
 WINDOW_MIN: Final = 4
 WINDOW_MAX: Final = 1024
-"""The maximum number of packets in flight, and of frames buffered out of order. Frames beyond it are ignored."""
+"""The maximum number of packets in flight, and also of frames that are buffered out of order.
+
+The receiver ignores a frame that is this far or further ahead of the next frame that it expects.
+"""
 REORDER: Final = 3
 """The packet reordering threshold for loss detection (RFC 9002 section 6.1.1)."""
 LATE: Final = 9 / 8
@@ -51,11 +58,14 @@ RTO_S_MAX: Final = 4.0
 ACK_DELAY_S: Final = 0.02
 ACK_EVERY: Final = 2
 ACK_BITS_USED: Final = 32
-"""The most packets that one acknowledgement covers. Half the bitmap is left spare for reordering."""
+"""An acknowledgement is sent after at most this many packets.
+
+This is half the size of the acknowledgement bitmap. The other half leaves space for packets that arrive out of order.
+"""
 EARLY_BYTES_MAX: Final = 262_144
 """The limit on bytes buffered out of order. Further packets are not acknowledged, so the peer resends them."""
 STREAMS_MAX: Final = 1024
-"""The number of ``latest`` streams to track. The oldest stream is evicted first."""
+"""How many stream IDs of ``latest`` frames the receiver remembers. The oldest ID is evicted first."""
 TOKEN_BYTES: Final = 8
 TRIES_MIN: Final = 3
 """The minimum number of times a frame is sent before the peer is considered gone.
@@ -99,7 +109,7 @@ class RoundTrip:
 
     @property
     def late_s(self) -> float:
-        """The age at which a packet counts as lost once a later one has been acknowledged."""
+        """The age at which an unacknowledged packet is considered lost, if a later packet has been acknowledged."""
         return max(LATE * max(self.latest_s, self.smoothed_s), LATE_S_MIN)
 
     def backed_off(self) -> None:
@@ -141,7 +151,10 @@ class ReceiveState:
             self.acks |= 1 << -ahead
 
     def in_order(self, place: int, frame: bytes) -> list[bytes] | None:
-        """Add a reliable frame and return those that are now deliverable, or None if it cannot be buffered."""
+        """Add a reliable frame with the sequence number ``place``, and return the frames that can now be delivered.
+
+        Return None if the frame arrived out of order and there is no space to buffer it.
+        """
         wanted = self.next_place
         # Fast path: the next frame in order, with nothing buffered.
         if place == wanted and not self.early:
@@ -251,7 +264,10 @@ class UdpLink:
         self._schedule_ack(now, True)
 
     def challenge(self, token: bytes, answer: bool = False) -> None:
-        """Queue an address validation challenge with an 8-byte ``token`` or, if ``answer`` is set, its response."""
+        """Queue a challenge that validates the peer's address by asking it to echo the 8-byte ``token``.
+
+        If ``answer`` is True, queue the response to the peer's challenge instead.
+        """
         self._unreliable_queue.append((RESPONSE if answer else CHALLENGE, 0, token))
 
     def end(self) -> bytes:
@@ -370,7 +386,7 @@ class UdpLink:
             grown = self.window + (count / self.window if self._halved_at else count)
             self.window = min(grown, float(self.window_max))
         if self._earlier.by_number:
-            # If the round trip exceeds the timeout, only acks of earlier packets ever confirm these frames.
+            # If the round trip exceeds the timeout, a frame is always resent before its ack arrives.
             for late, at in self._earlier.arrived(ack, acks << 1 | 1):
                 self.round_trip.sample(max(now - at, 0.0))
                 if in_flight.pop(late.number, None) is None:

@@ -30,9 +30,12 @@ CONNECTION_BYTES: Final = 8
 HEAD_BYTES: Final = 1 + CONNECTION_BYTES
 """The size of the unencrypted header before a packet's content."""
 HELLO_BYTES_MIN: Final = 256
-"""Shorter hellos are ignored, so that no reply is larger than its request (no amplification)."""
+"""The minimum size of a hello datagram. Shorter ones are ignored.
+
+This ensures that no reply is larger than its request, so the server cannot be used for an amplification attack.
+"""
 MTU_BYTES_DEFAULT: Final = 1200
-"""Fits every path that can carry QUIC (RFC 9000 section 14)."""
+"""The default datagram size. It fits every network path that can carry QUIC (RFC 9000 section 14)."""
 MTU_BYTES_MAX: Final = 65_507
 
 SEAL_BYTES: Final = 24
@@ -46,7 +49,7 @@ NO_COOKIE: Final = bytes(COOKIE_BYTES)
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """A client's first datagram. ``secure`` is its secure channel hello, or b'' if it uses none."""
+    """A client's first datagram. ``secure`` starts the secure channel's handshake, or is b'' for no encryption."""
 
     nonce: bytes
     cookie: bytes = NO_COOKIE

@@ -1,4 +1,8 @@
-"""Tracks the in-flight reliable frames of ``relay.wire.udp_link`` and their earlier transmissions."""
+"""Tracks the frames that ``relay.wire.udp_link`` has sent reliably and that are not acknowledged yet.
+
+A frame gets a new packet number each time it is retransmitted. Its earlier numbers are remembered, because an
+acknowledgement for one of them shows that the retransmission was unnecessary.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,8 @@ class InflightFrame:
 class RetransmitHistory:
     """Indexes retransmitted frames by their earlier packet numbers, to detect spurious retransmissions.
 
-    ``window`` is the congestion window to restore in that case, or 0 once a loss has been confirmed.
+    ``window`` is the congestion window to restore if a retransmission turns out to be spurious. It is set to 0 once a
+    real loss has been confirmed.
     """
 
     __slots__ = ("by_number", "window")
@@ -71,7 +76,8 @@ class RetransmitHistory:
     def arrived(self, ack: int, acks: int) -> list[tuple[InflightFrame, float]]:
         """Find the retransmitted frames for which an earlier packet has now been acknowledged.
 
-        Remove them, and return each with the send time of that packet. Bit n of ``acks`` represents packet ``ack - n``.
+        Remove those frames, and return each together with the time at which its acknowledged packet was sent. Bit n of
+        ``acks`` represents packet ``ack - n``.
         """
         found = []
         while acks:

@@ -1,6 +1,7 @@
 """A fast path for the server side of the WebSocket opening handshake (RFC 6455 section 4.2).
 
-``read`` accepts only the request that nearly every client sends. All others are left to the full implementation::
+``read`` accepts only requests of the form below, which nearly every client uses. Any other request is left to
+Autobahn's full implementation of the handshake::
 
     GET /path[?query] HTTP/1.1
     Host: name[:port]                              once
@@ -94,14 +95,15 @@ def read(head: bytes) -> Request | None:
 
 
 def without_star_origin(head: bytes) -> bytes:
-    """Remove an ``Origin: *`` header. No browser sends it, so it is equivalent to no Origin."""
+    """Remove an ``Origin: *`` header. Browsers never send that value, so it is treated like a missing header."""
     return _STAR_ORIGIN.sub(b"", head)
 
 
 def without_library_origin(head: bytes, origin: str) -> bytes:
-    """Remove the header ``Origin: ORIGIN``, which a client library sends for want of a real origin.
+    """Remove the Origin header if its value is ``origin``, a placeholder that some client library sends.
 
-    A web page could have that origin too, so the header is kept if there is a User-Agent, which every browser sends.
+    A real web page could have the same origin, and requests from browsers must still be checked. The header is
+    therefore kept if the request has a User-Agent header, which every browser sends.
     """
     if b"\r\nuser-agent:" in head.lower():
         return head

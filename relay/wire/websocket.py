@@ -1,8 +1,9 @@
 """WebSocket framing for servers and clients, without extensions or I/O.
 
-See RFC 6455 sections 5 (framing), 7.4 (close codes) and 8.1 (UTF-8). The parser produces ``(opcode, payload)`` events:
-a complete TEXT or BINARY message, PING, PONG or CLOSE (decode its payload with ``close_of``). Text is validated as
-UTF-8 and rejected at the first invalid byte. A violation stops the parser with a close code::
+See RFC 6455 sections 5 (framing), 7.4 (close codes) and 8.1 (UTF-8). The parser produces ``(opcode, payload)`` events.
+Each event is a complete TEXT or BINARY message, or a PING, PONG or CLOSE frame. Use ``close_of`` to decode the payload
+of a CLOSE frame. Text is validated as UTF-8 and rejected at the first invalid byte. A violation stops the parser with a
+close code::
 
     1002  framing error    1007  invalid UTF-8    1009  message larger than message_bytes_max
 """

@@ -9,9 +9,9 @@
     none            The same layout, unencrypted.
     null            The bare payload.
 
-Only the GCM ciphers protect against tampering, because a CRC is not authentication. The others exist for peers that
-support nothing else. No cipher prevents replay, but KCP's sequence numbers make it harmless to the stream. The CRC is
-little-endian.
+Only the GCM ciphers protect against tampering, because a CRC is not authentication. The other ciphers exist for peers
+that do not support GCM. None of the ciphers detects a replayed datagram, but KCP discards duplicates by their sequence
+numbers, so the stream is not affected. The CRC is little-endian.
 
 Sources: xtaci/kcp-go ``crypt.go`` and ``sess.go``; for keys, xtaci/kcptun ``client/main.go``.
 """
@@ -142,11 +142,14 @@ class Gcm:
         self._aead = AESGCM(key)
 
     def seal(self, payload: bytes, nonce: bytes) -> bytes:
-        """Encrypt ``payload``. Nonces must not repeat; random ones allow 2^32 datagrams per key (SP 800-38D)."""
+        """Encrypt ``payload``.
+
+        A nonce must never be reused. With random nonces, one key can encrypt up to 2^32 datagrams (NIST SP 800-38D).
+        """
         return nonce + self._aead.encrypt(nonce, payload, None)
 
     def open(self, datagram: bytes) -> bytes | None:
-        """Decrypt and check."""
+        """Decrypt and authenticate a datagram. Return None if that fails."""
         if len(datagram) < self.overhead:
             return None
         try:
@@ -167,7 +170,7 @@ class CrcCipher:
         return self.encrypted(nonce + zlib.crc32(payload).to_bytes(4, "little") + payload)
 
     def open(self, datagram: bytes) -> bytes | None:
-        """Decrypt, and compare the CRC."""
+        """Decrypt a datagram and verify its CRC. Return None if that fails."""
         if len(datagram) < HEADER_BYTES:
             return None
         plain = self.decrypted(datagram)
@@ -203,13 +206,13 @@ class AesCfb(CrcCipher):
 
 
 class Salsa(CrcCipher):
-    """Salsa20; the first 8 bytes stay in clear and are its nonce."""
+    """Encrypts with Salsa20. The first 8 bytes of a datagram stay unencrypted and serve as the nonce."""
 
     def __init__(self, key: bytes) -> None:
         self._salsa = Salsa20(key)
 
     def encrypted(self, plain: bytes) -> bytes:
-        """XOR with the stream."""
+        """XOR the datagram with the key stream."""
         nonce, rest = plain[:8], plain[8:]
         return nonce + _xored(rest, self._salsa.stream(nonce, len(rest)))
 

@@ -1,7 +1,10 @@
 """Congestion control for KCP: round-trip estimation, the congestion window and pacing.
 
-Losses within one window count once (NewReno, RFC 6582). If an echoed timestamp shows that a timeout was spurious, the
-window is restored (Eifel, RFC 3522); otherwise a 100 ms pause on a busy host would collapse it.
+Several losses within one window of data reduce the congestion window only once (NewReno, RFC 6582).
+
+On a busy host, a pause of 100 ms can cause a timeout although nothing was lost, and a timeout collapses the window. The
+window is therefore restored if the timestamp in an acknowledgement shows that the timeout was spurious (Eifel, RFC
+3522).
 """
 
 from __future__ import annotations
@@ -63,7 +66,8 @@ class Congestion:
 
     Attributes:
         window: The number of segments that may be in flight.
-        recover: Losses below this sequence number have already reduced the window.
+        recover: The next unused sequence number at the time the window was last reduced. The loss of an earlier segment
+            does not reduce the window again.
     """
 
     __slots__ = ("_before", "_bytes", "_mss", "_threshold", "recover", "window")
@@ -72,7 +76,7 @@ class Congestion:
         self.window = WINDOW_START
         self.recover = 0
         self._mss = mss
-        self._bytes = mss * WINDOW_START  # the window in finer steps, for avoidance
+        self._bytes = mss * WINDOW_START  # the window in bytes, for gradual growth in congestion avoidance
         self._threshold = WINDOW_MAX
         self._before: tuple[int, int, int] | None = None  # window, threshold and bytes before a time-out
 

@@ -2,14 +2,17 @@
 
 ::
 
-    offset 0   seqid  u32   number of the packet, parity counted; wraps at a multiple of k + m
+    offset 0   seqid  u32   packet number, counting parity packets too; wraps at a multiple of k + m
            4   type   u16   0xf1 data, 0xf2 parity, 0xf3 out of band (seqid 0xffffffff; relay ignores these)
-           6   size   u16   bytes of the payload + 2; in parity packets already a part of the code
+           6   size   u16   payload size + 2; in a parity packet, the parity data starts here
            8   payload
 
-A packet's group and index are divmod(seqid, k + m). The code covers the bytes from offset 6, with shorter shards
-zero-padded, and any k shards recover the rest. A plain KCP payload has its command (81-84) at offset 4 and a fragment
-number at 5, so the u16 at offset 4 distinguishes the formats. Source: xtaci/kcp-go ``fec.go``.
+A packet's group and index are divmod(seqid, k + m). The part of a packet from offset 6 onwards is called a *shard*.
+Parity is computed over the shards with a Reed-Solomon code, after padding the shorter ones with zeros. Any k shards of
+a group are enough to recover the others.
+
+A KCP payload without FEC has its command (81-84) at offset 4 and a fragment number at offset 5. The u16 at offset 4
+therefore distinguishes the two formats. Source: xtaci/kcp-go ``fec.go``.
 
 The decoder infers k and m from the incoming packets, regardless of this side's own settings.
 """
@@ -31,7 +34,7 @@ FEC_BYTES: Final = 8
 NUMBER_MAX: Final = 0xFFFF_FFFF
 
 GAP_MS_MAX: Final = 500
-"""A group gets no parity packets if its data packets are more than this far apart.
+"""A group gets no parity packets if more than this many milliseconds pass between two of its data packets.
 
 The parity would arrive too late to help.
 """
@@ -75,7 +78,7 @@ class FecEncoder:
         number = self._next
         packet = _HEADER.pack(number, DATA, len(payload) + 2) + payload
         if shards and now - self._at > GAP_MS_MAX:
-            shards[0] = b""  # marks the group: no parity
+            shards[0] = b""  # An empty first shard means that this group gets no parity.
         self._at = now
         shards.append(packet[6:])
         number += 1
@@ -174,8 +177,9 @@ class FecDecoder:
     def _learn(self, number: int, kind: int) -> None:
         """Infer k and m, the numbers of data and parity packets per group, from the packets seen so far.
 
-        This needs one complete group, together with the parity packet before it and the data packet after it. When a
-        sender skips a group's parity, it leaves a gap in the packet numbers, so two groups are never mistaken for one.
+        This needs one complete group, together with the parity packet before it and the data packet after it. A sender
+        may omit a group's parity packets, but it then skips their numbers too. Two consecutive groups are therefore
+        never mistaken for one.
         """
         pulses = self._pulses
         assert pulses is not None

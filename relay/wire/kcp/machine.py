@@ -6,15 +6,19 @@
                                retransmission
 
 ``now`` is monotonic time in milliseconds. A payload is the content of one datagram, before error correction and
-encryption. Call ``flush`` after ``input`` or ``send``, and when ``next_timer`` is due. An idle session has no timer and
-so costs nothing.
+encryption. Call ``flush`` after ``input`` or ``send``, and when ``next_timer`` is due. An idle session needs no timer,
+and therefore uses no CPU time.
 
-This differs from ``ikcp.c`` in three ways. There is no periodic ``update``; ``interval_ms`` only contributes to the
-retransmission timeout. As in kcp-go, acks that ``una`` already covers are omitted, except for the last. Congestion
-control is that of ``relay.wire.kcp.congestion``.
+This module differs from the reference implementation, ``ikcp.c``, in three ways:
 
-Invariants: ``in_flight`` holds segments from ``una`` (the oldest unacknowledged) to ``next_sn``, in order. ``early``
-holds only numbers within one window of ``expected``. At most two receive windows of data are buffered.
+- There is no periodic ``update`` call. ``interval_ms`` only contributes to the retransmission timeout.
+- As in kcp-go, individual acks are omitted if the cumulative ack (``una``) covers them. The last one is always sent.
+- Congestion control follows ``relay.wire.kcp.congestion``.
+
+``in_flight`` holds the unacknowledged segments in order. Their numbers range from ``una``, the oldest, up to
+``next_sn``, the next unused number. ``early`` holds the segments that arrived out of order. Their numbers are always
+within one window of ``expected``, the number of the next segment in sequence. At most two receive windows of data are
+buffered.
 """
 
 from __future__ import annotations
@@ -55,7 +59,7 @@ class Kcp:
 
     Attributes:
         dead: Whether a segment has timed out ``dead_after`` times.
-        proven: Whether the peer has validated its address by echoing a timestamp.
+        proven: Whether the peer has echoed a timestamp, which proves that its source address is not spoofed.
         queued_bytes: The bytes passed to ``send`` that are not yet acknowledged.
     """
 
@@ -85,8 +89,8 @@ class Kcp:
         self._congestion = None if options.nc else Congestion(self._mss)
         self._pace = Pacer(options.rate_bytes_max) if options.rate_bytes_max else None
         self._pace_at = NEVER
-        self._resend_at = NEVER  # not later than the first time-out of what is in flight
-        self._fast = False  # whether an ack went past something in flight
+        self._resend_at = NEVER  # no later than the earliest timeout of a segment in flight
+        self._fast = False  # whether a segment was acknowledged ahead of an earlier one
         self._probe_at = NEVER
         self._probe_wait_ms = 0
         self._ask = False
@@ -190,8 +194,9 @@ class Kcp:
     def input(self, payload: bytes, now: int, regular: bool = True) -> None:
         """Process a payload from the peer.
 
-        Pass ``regular=False`` for a payload recovered by FEC, whose window and timing are stale. Raises
-        ``RemoteProtocolError`` at the first invalid segment; the segments before it remain processed.
+        Pass ``regular=False`` for a payload that error correction recovered, because its window size and timestamps are
+        out of date. Raises ``RemoteProtocolError`` at the first invalid segment; the segments before it remain
+        processed.
         """
         size = len(payload)
         at = 0
@@ -282,7 +287,7 @@ class Kcp:
         acks = self._acks
         if len(acks) < window * 2:
             acks.append((sn, ts))
-        # Fast path: the next in order, and room for it.
+        # Fast path: this is the next segment in order, and the receive window has space for it.
         if sn == expected and len(self._ready) < window:
             self._ready.append((frg, payload[at:end]))
             self.expected = expected + 1
@@ -309,7 +314,11 @@ class Kcp:
         self.una = una
 
     def _process_ack(self, acked: int, ts: int, now: int, regular: bool) -> None:
-        """Count skipped segments and sample the round trip, given the highest ack in a payload."""
+        """Process ``acked``, the highest sequence number that a payload acknowledges.
+
+        Each earlier segment that is still in flight comes one step closer to a fast retransmit. The timestamp ``ts``
+        provides a sample of the round-trip time.
+        """
         in_flight = self.in_flight
         una = self.una
         while una < self.next_sn and una not in in_flight:
@@ -366,8 +375,9 @@ class Kcp:
     def _room_for_validation(self) -> int:
         """If nothing is in flight, allow a one-byte segment to be sent. Its ack validates the peer's address.
 
-        This avoids a deadlock. Until a peer is validated, the amount sent to it is limited by the amount received from
-        it. A peer that is waiting for a reply sends nothing more, so a reply above the limit would never be sent.
+        Until its address is validated, the amount of data sent to a peer is limited by the amount received from it. A
+        peer that is waiting for a reply sends nothing more. Without the one-byte segment, a reply that exceeds the
+        limit would therefore never be sent.
         """
         if self.in_flight or not self._queue:
             return 0
@@ -380,8 +390,8 @@ class Kcp:
         """Return the segments to retransmit within ``budget`` bytes, and the remaining budget.
 
         With few segments in flight and nothing new to send, too few acks will arrive for a fast retransmit. In that
-        case, a segment is resent as soon as one later segment is acknowledged. This is early retransmission (RFC 5827),
-        of which kcp-go has a coarser form.
+        case, a segment is resent as soon as one later segment is acknowledged. This is called early retransmission (RFC
+        5827). kcp-go implements a less precise form of it.
         """
         options = self._options
         due: list[Segment] = []

@@ -6,7 +6,8 @@
     default    0        20 ms     3       0    512     -     general use; shares a path fairly
     bulk       0        20 ms     3       0    1024    -     files; large windows for long paths
 
-``nc`` disables congestion control, so it requires the pacing limit ``rate_bytes_max``.
+``FEC`` is the ratio of data packets to parity packets for error correction. ``nc`` disables congestion control. It
+requires the pacing limit ``rate_bytes_max``, because nothing else would limit the sending rate.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from relay.errors import ConfigError
 from relay.wire.kcp.segment import DATAGRAM_BYTES_MAX, HEADER_BYTES, MTU_DEFAULT, WINDOW_MAX
 
 SHARDS_MAX: Final = 256
-"""The maximum number of shards in an FEC group, which is limited by GF(256)."""
+"""The maximum number of packets in an error correction group. The limit comes from the arithmetic in GF(256)."""
 MTU_MIN: Final = 128
 INTERVAL_MS_MIN: Final = 5
 INTERVAL_MS_MAX: Final = 5000
@@ -63,7 +64,7 @@ class KcpOptions(msgspec.Struct, frozen=True, kw_only=True):
             raise ConfigError(f"windows must be from 1 to {WINDOW_MAX}")
 
     def segment_mtu(self, cipher_bytes: int) -> int:
-        """Return the bytes available for segments in a datagram, after FEC and ``cipher_bytes`` of overhead."""
+        """Return how many bytes of a datagram remain for segments after the FEC header and the cipher's overhead."""
         left = self.mtu - cipher_bytes - (8 if self.data_shards else 0)
         assert left > HEADER_BYTES
         return left

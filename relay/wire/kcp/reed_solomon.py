@@ -1,10 +1,13 @@
 """Reed-Solomon coding over GF(2^8), compatible with klauspost/reedsolomon and kcp-go (polynomial 0x11d, generator 2).
 
+A *shard* is one block of data or parity. From k data shards, the code computes m parity shards.
+
 Let V[r][c] = r^c for r < k + m and c < k, with 0^0 = 1. The coding matrix is V · inverse(V[0:k]). Its first k rows are
 the identity, so data shards are sent unchanged.
 
-Multiplying a shard is one ``bytes.translate``, and adding shards is one XOR of large integers, which are little-endian
-so that shorter shards are implicitly zero-padded. 10+3 shards of 1400 bytes take about 60 µs.
+A shard is multiplied by a constant with one call to ``bytes.translate``. Shards are added by converting them to large
+integers and XORing those. The conversion is little-endian, which implicitly pads shorter shards with zeros. Computing 3
+parity shards from 10 data shards of 1400 bytes takes about 60 µs.
 """
 
 from __future__ import annotations
@@ -112,7 +115,9 @@ class ReedSolomon:
             yield _combined(row, shards, size)
 
     def recover(self, shards: dict[int, bytes], missing: Sequence[int]) -> list[bytes]:
-        """Reconstruct the ``missing`` data shards from at least ``data`` others, given by index.
+        """Reconstruct the data shards whose indexes are listed in ``missing``.
+
+        ``shards`` maps indexes to the shards that are available. It must have at least ``data`` entries.
 
         Each result is padded to the length of the longest shard used.
         """

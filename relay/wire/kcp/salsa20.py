@@ -1,8 +1,8 @@
 """Salsa20 (Bernstein; 20 rounds, 256-bit key, 64-bit nonce), provided only for compatibility with peers that use it.
 
 All blocks of a datagram are processed at once. The sixteen state words are packed into four large integers, one per
-diagonal, with a 64-bit lane for each word of each block. A quarter-round over all columns of all blocks is then seven
-integer operations. 1400 bytes take about 0.1 ms, compared with 2 ms for a loop over the blocks.
+diagonal, with a 64-bit lane for each word of each block. Seven integer operations then perform a quarter-round on all
+columns of all blocks. Encrypting 1400 bytes takes about 0.1 ms, compared with 2 ms for a loop over the blocks.
 
 The diagonals are d0 = (0 5 10 15), d1 = (4 9 14 3), d2 = (8 13 2 7) and d3 = (12 1 6 11). A column round uses them
 directly. For a row round, d1, d2 and d3 are rotated by 3, 2 and 1 words and swap roles, as in ChaCha.

@@ -6,13 +6,14 @@
            4   cmd   u8    81 PUSH, 82 ACK, 83 WASK (window probe), 84 WINS (window update)
            5   frg   u8    how many fragments of the message follow; 0 in stream mode
            6   wnd   u16   free receive window of the sender, in segments
-           8   ts    u32   milliseconds of the sender; an ACK repeats the PUSH's
+           8   ts    u32   the sender's clock in ms; an ACK echoes the timestamp of the PUSH
           12   sn    u32   number of the segment
-          16   una   u32   the number that the sender expects next: all before have arrived
+          16   una   u32   the segment number expected next; all earlier segments have arrived
           20   size  u32   bytes of data that follow
 
-Integers are little-endian, and a datagram holds one or more segments. Sequence numbers wrap at 32 bits on the wire but
-never in memory (see ``near``). Source: skywind3000/kcp ``ikcp.c`` and xtaci/kcp-go ``kcp.go``.
+Integers are little-endian, and a datagram holds one or more segments. On the wire, sequence numbers wrap around at 32
+bits. In memory they are unbounded, and ``near`` converts them. Source: skywind3000/kcp ``ikcp.c`` and xtaci/kcp-go
+``kcp.go``.
 """
 
 from __future__ import annotations

@@ -3,8 +3,9 @@
     datagram ─▶ cipher.open ─▶ input ─▶ FEC ─▶ Kcp ─▶ receive ─▶ bytes
     datagrams ◀─ cipher.seal ◀─ flush ◀─ FEC ◀─ Kcp ◀─ send ◀─── bytes
 
-The caller supplies the time and randomness. A server decrypts datagrams before it knows their session, so it calls
-``input`` with the payload. A client has one session and one cipher, and calls ``receive_datagram``.
+The caller supplies the time and randomness. A server must decrypt a datagram to find out which session it belongs to,
+so it passes the decrypted payload to ``input``. A client has one session and one cipher, and calls
+``receive_datagram``.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ class KcpSession:
         self.kcp.send(data)
 
     def input(self, payload: bytes, now: int) -> None:
-        """Process a decrypted payload. Errors are counted rather than raised, since anyone could have sent it."""
+        """Process a decrypted payload.
+
+        An invalid payload is counted in ``wrong`` instead of raising an error, because anyone could have sent it.
+        """
         kcp = self.kcp
         try:
             if not is_fec(payload):

@@ -10,11 +10,12 @@
 
 Integers are little-endian. Source: xtaci/smux ``frame.go``, ``session.go``, ``stream.go``.
 
-In version 2, a sender may have up to ``window`` unconsumed bytes per stream. The window starts at 262,144, and UPD
-changes it. Version 1 has no per-stream flow control, so the owner must stop reading when ``held_bytes`` grows too
-large. FIN ends one direction, and a stream is removed once both have ended.
+In version 2, each stream may carry up to ``window`` bytes that the receiver has not consumed yet. The window starts at
+262,144 bytes, and a UPD frame changes it. Version 1 has no per-stream flow control, so the caller must stop reading
+from the connection when ``held_bytes`` grows too large. FIN ends one direction, and a stream is removed once both have
+ended.
 
-Events are ``(type, stream, data)`` tuples. The owner calls ``consumed`` for the data that it has processed.
+``Smux.input`` returns events as ``(type, stream, data)`` tuples. After processing the data, call ``Smux.consumed``.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ FRAME_BYTES_MAX: Final = 32_768
 """The maximum payload of outgoing frames. This is smux's default, so all receivers accept it."""
 PEER_WINDOW_START: Final = 262_144
 WINDOW_BYTES: Final = 1_048_576
-"""The window advertised in version 2. smux's default of 64 KiB would allow only 1.3 MB/s at 50 ms."""
+"""The window advertised in version 2. smux's default of 64 KiB would allow only 1.3 MB/s with a 50 ms round trip."""
 STREAMS_MAX: Final = 4096
 """The default limit on concurrent streams, beyond which the peer cannot open more."""
 KEEPALIVE_S: Final = 10
@@ -82,9 +83,9 @@ class Smux:
     """One end of an smux session. Call ``keep_alive`` every ``KEEPALIVE_S`` so that the peer does not time out.
 
     Attributes:
-        output: Bytes to send. The owner writes them and clears the list.
+        output: Bytes to send. The caller writes them and clears the list.
         held_bytes: Bytes delivered but not yet consumed, across all streams.
-        heard: Set on any input. The owner clears it to detect idle sessions.
+        heard: Set on any input. The caller clears it to detect idle sessions.
     """
 
     __slots__ = ("_client", "_input", "_next", "_version", "heard", "held_bytes", "output", "streams", "streams_max")
@@ -132,7 +133,7 @@ class Smux:
             if stream is None:
                 self._accept(sid, events)
         elif stream is None:
-            return  # closed here already, or never opened: smux drops it, too
+            return  # The stream is closed or was never opened. smux also ignores such frames.
         elif command == PSH:
             self._pushed(stream, sid, data[at:end], events)
         elif command == FIN:

@@ -1,6 +1,6 @@
-"""Multiplexes many streams over one resumable connection, the carrier. Both ends of a tunnel use this package.
+"""Multiplexes the streams of a client's tunnels over one resumable connection, which is called the *carrier*.
 
-It does no I/O. ``docs/guides/tunnels.md`` specifies the formats.
+Both ends of a tunnel use this package. It does no I/O. ``docs/guides/tunnels.md`` specifies the formats.
 
     messages          tunnel requests and the node's replies
     frames            the carrier's handshake and frame formats

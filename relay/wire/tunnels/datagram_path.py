@@ -1,14 +1,15 @@
 """A direct, encrypted UDP path for a tunnel's datagrams, which avoids head-of-line blocking on the TCP connection.
 
-The tunnel client sends to the tunnel's public port, the same port that external clients use. The node tells the tunnel
-client's packets from theirs by an 8-byte mark. Each datagram is split into pieces small enough for any network path. If
-one piece is lost, the whole datagram is lost. A packet contains::
+The tunnel client sends to the tunnel's public port, the same port that external clients use. Its packets start with an
+8-byte marker, by which the node distinguishes them from the packets of external clients. Each datagram is split into
+pieces small enough for any network path. If one piece is lost, the whole datagram is lost. A packet contains::
 
     mark 8 bytes · secure channel record( flow u32 · number u32 · index u8 · count u8 · piece )
 
-Flow 0 carries probes. The client sends one byte, and the node echoes it. The byte is 1 if the client has recently
-received a packet from the node. Unless probes succeed in both directions, datagrams use the tunnel's multiplexed
-connection instead.
+A *flow* is the traffic of one external client. Flow 0 is reserved for probes, which test the path: the tunnel client
+sends one byte, and the node echoes it. The byte is 1 if the tunnel client has recently received a packet from the node.
+The path is used only while probes succeed in both directions. At other times, datagrams travel over the tunnel's
+multiplexed connection.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ MARK_BYTES: Final = 8
 SECRET_BYTES: Final = MARK_BYTES + 2 * KEY_BYTES
 DATAGRAM_BYTES_MAX: Final = 65_507
 PIECE_BYTES: Final = 1190
-"""The size of a piece. With the mark, encryption and header, a packet has 1232 bytes, which fits every IPv6 path."""
+"""The size of a piece.
+
+With the marker, the header and the encryption overhead, a packet has 1232 bytes, which fits every IPv6 path.
+"""
 PARTIAL_MAX: Final = 32
 """The number of incomplete datagrams to buffer. The oldest is dropped first."""
 PROBE: Final = 0
@@ -37,7 +41,10 @@ _PIECES_MAX: Final = -(-DATAGRAM_BYTES_MAX // PIECE_BYTES)
 
 
 class DatagramPath:
-    """One end of a direct UDP path. ``secret`` is ``SECRET_BYTES`` shared by both ends and unique to this path."""
+    """One end of a direct UDP path.
+
+    ``secret`` must be ``SECRET_BYTES`` long. Both ends use the same secret, and no other path may use it.
+    """
 
     def __init__(self, secret: bytes, at_node: bool) -> None:
         self.mark = secret[:MARK_BYTES]

@@ -39,7 +39,7 @@ NUMBER: Final = Struct("!I")
 OPEN, DATA, RESET, DATAGRAM, BYE, END, CLOSE, CREDIT, RECEIVED, PING, PONG = range(1, 12)
 
 PAYLOAD_BYTES_MAX: Final = 65_536
-"""The maximum payload size, which is also the most that a stream sends before yielding to the next."""
+"""The maximum payload size of a frame. A stream sends at most this much before the next stream gets a turn."""
 WHY_BYTES_MAX: Final = 512
 WINDOW_BYTES: Final = 262_144
 """The initial flow control window of a stream, in each direction."""

@@ -29,13 +29,15 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     Attributes:
         name: The tunnel's name, or '' to let the node choose.
         port: The public port, or 0 to let the node choose.
-        host: With ``path``, the route of an HTTP tunnel.
-        balance: ``alone`` takes the name over from the user's other clients. The other policies share it with
-            clients that request the same policy.
-        allow: With ``deny``, the networks from which external clients may or may not connect.
+        host: For an HTTP tunnel, ``host`` and ``path`` select the requests that are routed to it.
+        balance: The load balancing policy. With ``alone``, this client replaces any other client of the same user that
+            has a tunnel with this name. With any other policy, it shares the name with the clients that request the
+            same policy.
+        allow: The networks from which external clients may connect.
+        deny: The networks from which external clients may not connect.
         target: The destination, which is shown to operators.
-        announced: Whether the client passes source addresses to its service, in which case external clients
-            cannot share streams.
+        announced: Whether the tunnel client tells its local service the source address of each stream. If so, the node
+            must not reuse one stream for several external clients.
         host_header: The ``Host`` header that the service of an HTTP tunnel gets, or '' for the public host.
     """
 
@@ -96,7 +98,7 @@ class Lease(msgspec.Struct, frozen=True):
 
 
 class OpenTunnelCommand(msgspec.Struct, frozen=True):
-    """An operator asks a client to open a tunnel to ``target``."""
+    """An operator's request that a client open a tunnel to ``target``."""
 
     wanted: TunnelRequest
     target: Short

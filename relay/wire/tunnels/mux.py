@@ -1,8 +1,11 @@
 """The stream multiplexer of a tunnel connection (carrier).
 
-Only one side opens streams: the node for tunnels, and the caller for forwarded ports. Writes go out immediately while
-the connection is writable. Otherwise streams queue in ``turns`` and send one frame each, round-robin, so a keystroke is
-delayed by at most one frame per busy stream.
+Only one side opens streams. For a tunnel, that side is the node. For a port that is forwarded between two clients, it
+is the client that started the connection.
+
+While the connection is writable, data is sent immediately. Otherwise the streams wait in the queue ``turns``, and then
+send one frame each in round-robin order. A small write, such as a keystroke, is therefore delayed by at most one frame
+per busy stream.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from relay.wire.tunnels.resumable_pipe import ResumablePipe, Soon
 from relay.wire.tunnels.stream import Sink, Stream
 
 CONFIRM_BYTES: Final = 131_072
-"""Received data is acknowledged at least once per this many bytes."""
+"""An acknowledgement is sent whenever this many bytes have arrived since the previous one."""
 CONTROL_BYTES_MAX: Final = 4_194_304
 """How many bytes of control frames may be buffered in addition to the limit on data.
 
@@ -31,18 +34,19 @@ ROUND_TRIPS: Final = 2
 ROUND_TRIP_KEPT_S: Final = 10.0
 """The period over which the minimum round-trip time is taken.
 
-The minimum is used because longer round trips include time spent in queues, which a larger window would only increase.
+The round-trip time decides when a window grows. The minimum is used because longer samples include time spent in
+queues, and a larger window would only make those queues longer.
 """
 IDS: Final = 2**32 - 1
 HEAD_BYTES: Final = HEAD.size
 
 PING_S: Final = 5.0
 SILENCE_S: Final = 15.0
-"""The I/O layer calls ``ping`` every ``PING_S``, and drops a connection after this long without data."""
+"""The I/O layer drops a connection that has received no data for this long. It calls ``ping`` every ``PING_S``."""
 UNSENT_BYTES_MAX: Final = 131_072
 """The limit on unsent data in the kernel (TCP_NOTSENT_LOWAT).
 
-Once data is in the kernel, the frames of other streams can no longer overtake it.
+The limit is low because data in the kernel is sent in order, so it delays the frames of all other streams.
 """
 
 
@@ -50,7 +54,7 @@ class StreamAcceptor(Protocol):
     """Handles what the peer initiates: new streams, datagrams and shutdown."""
 
     def opened(self, stream: Stream, opening: StreamOpenInfo) -> None:
-        """Handle a new stream by giving it a sink or resetting it."""
+        """Handle a new stream. Either attach a ``Sink`` to receive its data, or reset the stream."""
 
     def datagram(self, number: int, flow: int, data: bytes) -> None:
         """Handle a datagram for tunnel ``number``."""
@@ -89,7 +93,7 @@ class Mux:
         self._pumping = False
         self._partial = b""
         self._data_id = self._data_left = 0
-        """The stream and remaining length of a partly received DATA frame, which is delivered incrementally."""
+        """The stream ID of a partly received DATA frame. Such a frame's payload is delivered as it arrives."""
 
     def attach(self, write: Callable[[bytes], object], received: int) -> None:
         """Attach a new connection. ``received`` is the number of bytes that the peer has received so far.
@@ -191,7 +195,7 @@ class Mux:
     # --- for streams ------------------------------------------------------------------------------------------------
 
     def pump(self) -> None:
-        """Send queued stream data until the pipe is full."""
+        """Send the streams' queued data until the connection can accept no more."""
         if self._pumping:
             return
         self._pumping = True
@@ -219,7 +223,7 @@ class Mux:
         return more, now
 
     def forget(self, stream: Stream) -> None:
-        """Remove a finished stream and reclaim its window."""
+        """Remove a finished stream, and make the growth of its window available to other streams."""
         del self.streams[stream.id]
         self._spare += stream.window - WINDOW_BYTES
 

@@ -25,7 +25,8 @@ class ResumablePipe:
     """Batches writes to a connection, and resends unacknowledged bytes on the next connection.
 
     Attributes:
-        ready: Whether a writable connection is attached and fewer than ``kept_bytes_max`` are unacknowledged.
+        ready: Whether more data may be written. This requires a writable connection, and fewer than ``kept_bytes_max``
+            unacknowledged bytes.
         surplus_bytes: The bytes written since the connection reported that it is full.
     """
 
@@ -79,7 +80,7 @@ class ResumablePipe:
             self._write(data)
 
     def confirm(self, received: int) -> None:
-        """Release data up to offset ``received``. Raises ``RemoteProtocolError`` if that much was never sent."""
+        """Release data up to offset ``received``. Raises ``RemoteProtocolError`` if fewer bytes were sent."""
         count = received - self._confirmed
         if count > self.kept_bytes:
             raise RemoteProtocolError("the other side confirms more than was sent")

@@ -1,8 +1,9 @@
 """One flow-controlled stream within a multiplexed tunnel connection.
 
-Each direction has a window of bytes that may be in flight, and the receiver grants credit as its sink consumes data. A
-slow reader therefore stalls only its own stream. As in QUIC implementations, a window that is used up within a few
-round trips is doubled.
+The object that reads and writes a stream is called its *sink*. In each direction, a window limits the number of bytes
+in flight. As the sink consumes data, the receiver grants *credit*, which allows the sender to send more. A slow reader
+therefore stalls only its own stream. As in QUIC implementations, a window that is used up within a few round trips is
+doubled.
 
 A stream finishes when both sides have ended and all data is delivered, when one side closes it, or on a reset.
 """
@@ -56,7 +57,7 @@ class StreamOwner(Protocol):
     """The streams that have both data and credit, in round-robin order."""
 
     def pump(self) -> None:
-        """Send queued stream data until the pipe is full."""
+        """Send the streams' queued data until the connection can accept no more."""
 
     def growth(self, window: int, since: float) -> tuple[int, float]:
         """Return the number of bytes by which a stream's window should grow, and the current time.
@@ -69,7 +70,7 @@ class StreamOwner(Protocol):
 
 
 class NullSink:
-    """A sink that ignores everything, used while a stream has no other."""
+    """A sink that ignores everything, used while no real sink is attached to a stream."""
 
     def data(self, data: bytes) -> None:
         """Discard the data."""
@@ -110,8 +111,9 @@ class Stream:
         self._queued = 0
         self._stopped = False
         self._last = self._last_sent = 0
-        """``_last`` is the final frame (END or CLOSE) to send after the queue drains. ``_last_sent`` is the one already
-        sent.
+        """The kind of final frame (END or CLOSE) to send once the queue is empty.
+
+        ``_last_sent`` is the kind of final frame that has already been sent.
         """
         self._allowed = WINDOW_BYTES
         self._consumed = 0
