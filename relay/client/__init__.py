@@ -1,4 +1,6 @@
-"""The client libraries. The Python client is one state machine without I/O, with a thin layer for each event loop.
+"""The client libraries.
+
+The Python client consists of a state machine that does no I/O, and a thin adapter for each supported event loop.
 
 ::
 
@@ -7,8 +9,8 @@
     async with await connect("tcp://127.0.0.1:8000", user="ann") as client:
         print((await client.call("add", [1, 2])).value)
 
-This ``connect`` is the one for asyncio; on Twisted, use ``relay.client.tx.connect``. The other names exported here
-serve both. Each is imported on first use, so importing this package loads no event loop.
+``relay.client.connect`` is for asyncio; on Twisted, use ``relay.client.tx.connect``. The other names exported here work
+with both event loops. Each name is imported on first use, so importing this package loads no event loop.
 
 ==========================  ====================================================================
 tx, aio                     the client for Twisted and for asyncio

@@ -29,7 +29,7 @@ __all__ = ["Client", "ClientOptions", "connect"]
 log = logging.getLogger("relay.client")
 
 COALESCE_S: Final = 0.001
-"""How long after a send further writes are collected."""
+"""For this many seconds after data has been sent, further writes are collected so that they can be sent together."""
 COALESCED_BYTES_MAX: Final = 65_536
 """Collected writes are sent once they reach this size, so that the transport's flow control applies to them."""
 
@@ -59,13 +59,14 @@ class _FutureWaiter(asyncio.Future[Any]):
 class _Output:
     """Adapts an asyncio transport to ``relay.client.runtime.Transport``, and coalesces bursts of writes.
 
-    asyncio makes a system call for each write, which costs more than the rest of a message. Writes that follow a send
-    within ``COALESCE_S`` are therefore collected until the next iteration of the event loop. An isolated write is sent
-    at once, even if the application then blocks the loop.
+    asyncio makes a system call for each write, and that call costs more than all other processing of a message. If data
+    was sent within the last ``COALESCE_S`` seconds, further writes are therefore collected until the next iteration of
+    the event loop. An isolated write is sent at once, even if the application then blocks the loop.
 
     Args:
         call_soon: Schedules a function for the next iteration of the event loop.
-        clock: Returns the time in seconds. The loop's own clock will not do, because uvloop's stops during callbacks.
+        clock: Returns the time in seconds. The event loop's clock is unsuitable, because with uvloop it does not
+            advance while a callback runs.
     """
 
     def __init__(
@@ -105,13 +106,16 @@ class _Output:
         self._transport.close()
 
     def abort(self) -> None:
-        """Send as much as the socket accepts now, such as a goodbye, and close immediately."""
+        """Close immediately, after sending as much pending data as the socket accepts without waiting.
+
+        This gives a final close frame a chance to reach the server.
+        """
         self.flush()
         self._transport.abort()
 
 
 def _reason(error: Exception) -> str:
-    """Describe ``error`` with the operating system's message, because asyncio's own omits the cause."""
+    """Describe ``error`` with the operating system's message, because asyncio's message omits the cause."""
     if isinstance(error, ConnectionError | TimeoutError) and error.errno:
         return os.strerror(error.errno)
     return getattr(error, "strerror", None) or str(error) or type(error).__name__

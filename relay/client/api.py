@@ -1,8 +1,8 @@
 """The client API, which is the same on Twisted (``relay.client.tx``) and asyncio (``relay.client.aio``).
 
-Every coroutine here can raise ``RelayError``: the error that the server or the other client returned,
-``ConnectionClosed`` if the session ended before the response arrived, or ``DeadlineExceeded`` on a timeout.
-``error.outcome`` says whether the request may have taken effect.
+Every coroutine here can raise a subclass of ``RelayError``. It may be an error that the server or another client
+returned. ``ConnectionClosed`` means that the session ended before the response arrived, and ``DeadlineExceeded`` means
+that the request timed out. ``error.outcome`` says whether the request may have taken effect.
 """
 
 from __future__ import annotations
@@ -39,10 +39,13 @@ if TYPE_CHECKING:
     from relay.wire.signaling import CallInvite
 
 RING_S: Final = 120.0
-"""How long ``Client.direct`` waits for the other client to accept. It is longer than the node's default timeout."""
+"""How long ``Client.direct`` waits for the other client to accept.
+
+This is longer than the node's default timeout for an invitation.
+"""
 
 Pulling = Callable[..., Awaitable[Event]]
-"""A function that calls one of the node's own procedures, given a name, a value and optionally ``timeout_s``."""
+"""A function that calls one of the node's built-in procedures. It takes a name, a value and optionally a timeout."""
 
 
 class _Bound(handshake.BindOptions, frozen=True):
@@ -50,13 +53,15 @@ class _Bound(handshake.BindOptions, frozen=True):
 
 
 class Client(QueueCalls):
-    """A session with a relay server, as returned by ``connect``. It reconnects and resumes when the connection is lost.
+    """A session with a relay server, as returned by ``connect``.
+
+    If the connection is lost, the client reconnects and resumes the session.
 
     Use it as an async context manager, or call :meth:`close` when you are done. These arguments mean the same in every
     method:
 
     - ``value``: The message body. ``bytes`` are sent as raw data, ``str`` as text and anything else as JSON.
-    - ``codec``: The name or number of a different encoding for ``value``.
+    - ``codec``: The name or number of an encoding to use for ``value`` instead of that default.
     - ``filters``: The names of transfer filters, such as compression, for the body.
     - ``timeout_s``: How long to wait for the response. The default is ``ClientOptions.request_timeout_s``.
     """
@@ -84,10 +89,12 @@ class Client(QueueCalls):
         Args:
             channel: The channel name, without wildcards.
             flags: Message flags, such as ``no_echo`` or ``retained``.
-            ack: Whether to wait for the server's acknowledgement. If False, this waits only while the send queue
-                is more than half full, and a rejection is reported to ``on_notice``.
+            ack: Whether to wait for the server's acknowledgement. If False, the method returns at once unless the send
+                queue is more than half full. If the server then rejects the message, the error is reported to
+                ``on_notice``.
             extras: Optional message fields (see ``Extras``). With an ``idempotency_key``, the client resends the
-                message if the session is lost before the response; a channel with history stores it only once.
+                message if the session is lost before the response arrives. A channel with history stores such a message
+                only once.
 
         Returns:
             The number of sessions reached and, if the channel keeps history, the offset. None if ``ack`` is False.
@@ -143,20 +150,24 @@ class Client(QueueCalls):
                 and ``Subscription.recovered``.
             last: Replay this many of the most recent events first.
             since_time: Replay the history since this time, a timezone-aware ``datetime`` or Unix time in ms.
-            retained: Deliver the last value (retained message) of each matching channel first, and again after
-                reconnecting with a new session.
+            retained: Start by delivering the last value (retained message) of each matching channel. The last values
+                are delivered again if the client reconnects with a new session, unless it can recover the missed events
+                from the channel's history instead.
             tags: Deliver only events that have all of these tags.
             max_rate: Deliver at most this many events per second; 0 means no limit.
-            latest: With ``max_rate``, deliver the newest event for each conflation key.
+            latest: When ``max_rate`` is exceeded, deliver the newest event for each conflation key. (The publisher
+                gives the same conflation key to events that supersede one another.)
             skip_own: Do not deliver events that this client published.
             group: Join the shared subscription with this name. Each event goes to one member of the group.
-            token: A subscription token for a private channel, or a function or coroutine function that returns one.
-                A function is called again before each token expires. With a string, the subscription ends then.
-            on_end: Called when the subscription ends, with None or the error, for example if the server rejects
-                it after a reconnect.
+            token: A subscription token for a private channel, or a function or coroutine function that returns one. A
+                function is called again before each token expires. If a string is given, the subscription ends when
+                that token expires.
+            on_end: Called when the subscription ends. The argument is None, or the error that ended it, such as a
+                rejection by the server after a reconnect.
 
         Returns:
-            The subscription. Await it for the server's confirmation, which raises ``Denied`` if it is not permitted.
+            The subscription. Await it to wait for the server's confirmation. That raises ``Denied`` if the subscription
+                is not permitted.
 
         Raises:
             BadName: If ``pattern`` is not valid.
@@ -240,7 +251,7 @@ class Client(QueueCalls):
             after: Skip channels whose names sort at or before this one, for pagination.
 
         Returns:
-            The events, sorted by channel name. ``fields["accepted_at"]`` is the time each was published.
+            The events, sorted by channel name. ``fields["accepted_at"]`` is the time at which an event was published.
         """
         check_pattern(pattern)
         events: list[Event] = []
@@ -285,7 +296,7 @@ class Client(QueueCalls):
         await self._driver.wait(lambda waiter, now: self._core.will(message, waiter, now, timeout_s))
 
     def position(self, channel: str) -> tuple[int, str] | None:
-        """Return how far the application has got in handling a channel's history.
+        """Return the position of the last event that the application has handled in a channel's history.
 
         Save the result and pass it to :meth:`subscribe` as ``since`` to continue later. An event does not count while
         it is buffered, or while a callback or the body of an ``async for`` loop is still handling it. Inside a
@@ -347,14 +358,14 @@ class Client(QueueCalls):
         Args:
             name: The message name, which the recipient matches in :meth:`on_push`.
             flags: Message flags. With ``unreliable``, a datagram transport sends the message only once. With
-                ``latest``, a message that a newer one has superseded is not resent after a reconnect; nor is one
-                whose ``ttl_ms`` has passed.
+                ``latest``, the message is not resent after a reconnect if a newer one has superseded it. A message
+                whose ``ttl_ms`` has passed is not resent either.
             ack: Whether to wait for the server's acknowledgement. Pass False for frequent messages such as a
                 player's input; see :meth:`publish`.
-            targets: The recipient and other message fields (see ``Targets``). With ``level`` 1 or 2 the message goes
-                to the user's inbox, and this returns once it is stored. Level 2 requires an ``idempotency_key``, and
-                is resent if the session is lost before the response. ``deliver_at`` and ``delay_s`` postpone delivery
-                from the inbox, as in ``enqueue``.
+            targets: The recipient and other message fields (see ``Targets``). With ``level`` 1 or 2 the message goes to
+                the user's inbox, and the method returns once it is stored. Level 2 requires an ``idempotency_key``. At
+                that level, the message is resent if the session is lost before the response arrives. ``deliver_at`` and
+                ``delay_s`` postpone delivery from the inbox, as in ``enqueue``.
 
         Returns:
             The number of sessions addressed and reached, or the inbox offset. None if ``ack`` is False.
@@ -376,7 +387,7 @@ class Client(QueueCalls):
         return Pushed(get(kinds.ADDRESSED, 0), get(kinds.REACHED, 0), *place)
 
     def on_push(self, pattern: str, callback: Callback | None = None) -> Pushes:
-        """Receive the pushes to this session whose names match ``pattern``.
+        """Receive the one-way messages (pushes) that are sent to this session with a name that matches ``pattern``.
 
         Args:
             callback: Called with each ``Event``. If omitted, iterate over the result with ``async for``.
@@ -464,7 +475,8 @@ class Client(QueueCalls):
             policy: How the server chooses among several providers. The default, ``single``, allows only one.
             weight: This provider's relative share of the calls under a weighted policy.
             labels: Labels that describe this provider.
-            on_end: Called with None or the error if the client closes or the server ends the registration.
+            on_end: Called if the client closes or the server ends the registration. The argument is the error, or None
+                if there was none.
 
         Returns:
             The registration, once the server has confirmed it.
@@ -696,10 +708,10 @@ async def open_client(
         runtime: The event loop adapter.
         draw: Returns a random number in [0, 1).
         urls: Server addresses, such as ``tcp://HOST:8000`` or ``wss://HOST/ws``. The client starts with a random one.
-        prefer: Treat ``urls`` as transports to the same server, in order of preference. Each is tried if the
-            earlier ones have not responded within ``ClientOptions.fallback_delay_s``.
-        keep_trying: Retry until the server is reachable, as a device would after booting. Otherwise the client
-            gives up after ``ClientOptions.connect_rounds_max`` rounds (one by default).
+        prefer: Treat ``urls`` as transports to the same server, in order of preference. The next address is tried if
+            the earlier ones have not responded within ``ClientOptions.fallback_delay_s``.
+        keep_trying: Retry until the server is reachable, as a device would after booting. Otherwise the client gives up
+            after trying every address ``ClientOptions.connect_rounds_max`` times (once by default).
         user: The user name.
         token: A bearer token, or a function or coroutine function that is called whenever a new one is needed.
         password: The user's password.
@@ -709,11 +721,12 @@ async def open_client(
         options: Limits, timeouts and transport settings.
         on_state: Called with a ``Changed`` object when the connection is being opened, is ready or is lost.
         on_gap: Called with the number of messages that the server dropped because this client was too slow.
-        on_notice: Called with a name and an error when an operation fails that no caller is waiting for.
+        on_notice: Called with a name and an error when an operation fails and no caller is waiting for its result.
             By default the error is logged.
         on_unclaimed: Called with each event that matches no subscription or ``on_push`` handler.
-        on_recovered: Called after a new session starts, with a channel name and whether the events missed from
-            its history are being delivered. Also called with False if a gap within a session cannot be filled.
+        on_recovered: Called as ``on_recovered(channel, recovered)`` for each channel with history after a new session
+            starts. ``recovered`` says whether the events that the client missed will be delivered. It is also called
+            with False if events were missed during a session and cannot be recovered.
 
     Raises:
         CannotConnect: If no address could be reached.
@@ -744,7 +757,7 @@ async def open_client(
 def _collect(page: dict[int, Message], message: Message) -> None:
     """Add a history event to ``page``, keyed by offset.
 
-    The key removes the duplicates that arrive when the request is repeated in a new session.
+    If the request is repeated in a new session, some events arrive twice. Keying them by offset removes the duplicates.
     """
     page[message.get(kinds.OFFSET, 0)] = message
 

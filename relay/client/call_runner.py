@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from relay.client.driver import Driver
 
 _VALUES: Final = frozenset((bytes, str, dict, list, int, float, bool, type(None)))
-"""The usual types of results. Checking for them is much faster than asking whether a result is awaitable."""
+"""The types that handlers usually return. Checking for them is much faster than calling ``inspect.isawaitable``."""
 
 
 class CallRunner:

@@ -16,8 +16,8 @@ from relay.errors import RelayError
 RAISED: Final = (Exception, CancelledError)
 """The exceptions that are caught when calling synchronous application code.
 
-A callback raises ``CancelledError`` if it calls ``result()`` on a cancelled task. Uncaught, that would make asyncio
-close the connection. ``SystemExit`` and similar exceptions propagate.
+A callback raises ``CancelledError`` if it calls ``result()`` on a cancelled task. If that exception were not caught,
+asyncio would close the connection. ``SystemExit`` and similar exceptions propagate.
 """
 
 
@@ -42,7 +42,10 @@ class Callbacks:
         self._reports = ErrorLogThrottle(runtime.now)
 
     def call(self, callback: Callable[..., Any] | None, *args: object) -> None:
-        """Call ``callback`` unless it is None. Exceptions are logged, and a coroutine continues in the background."""
+        """Call ``callback`` unless it is None.
+
+        Exceptions are logged. If the callback returns a coroutine, it runs in the background.
+        """
         if callback is not None:
             result = self.begin(callback, *args)
             if result is not None:

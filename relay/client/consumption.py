@@ -29,8 +29,9 @@ REASON_CHARS_MAX: Final = 200
 class Delivery(Event):
     """A message delivered from a queue.
 
-    Settle it once with :meth:`ack` or :meth:`nack`, or use it in an ``async with`` block. The block acknowledges the
-    message on success, and returns it to the queue on an exception.
+    Every delivery must be *settled* exactly once, by calling either :meth:`ack` or :meth:`nack`. Alternatively, use the
+    delivery in an ``async with`` block. The block acknowledges the message on success, and returns it to the queue on
+    an exception.
     """
 
     __slots__ = ("_consumption", "generation", "settled", "since", "stage", "until")
@@ -107,7 +108,10 @@ class Delivery(Event):
         await self._settle(message, wait)
 
     async def release(self) -> None:
-        """Return the message for immediate redelivery without counting this delivery or waiting for a response."""
+        """Put the message back in the queue for immediate redelivery.
+
+        This delivery does not count towards ``deliveries_max``. The method does not wait for the server's response.
+        """
         message = handshake.write(kinds.NACK, {"released": True}, name=self.queue)
         message.fields = {kinds.OFFSET: self.offset}
         await self._settle(message, False)
@@ -115,9 +119,9 @@ class Delivery(Event):
     async def renew(self) -> None:
         """Renew the message's lease (ack timeout).
 
-        The client renews the lease automatically while a handler runs or an ``async with`` block is active. For a
-        message from an iterator, it does so until you request the next message. Call this method if you settle a
-        message later than that.
+        The client renews the lease automatically while a handler runs or an ``async with`` block is active. If you got
+        the message from an iterator, the client renews the lease until you request the next message. Call this method
+        if you need to keep a message for longer.
 
         Raises:
             NotFound: If another consumer has the message.
@@ -147,8 +151,9 @@ class Delivery(Event):
 class Consumption(MessageIterator[Delivery], Confirmable):
     """A consumer of one queue, as returned by ``Client.consume``.
 
-    Await it for the server's confirmation, and iterate over it if it has no handler. At most ``credits`` messages are
-    unsettled at a time, which provides backpressure for a slow consumer.
+    Await it to wait for the server's confirmation. If it has no handler, iterate over it to receive the messages. The
+    server delivers at most ``credits`` messages that have not been acknowledged or returned yet, so a slow consumer is
+    not flooded.
     """
 
     def __init__(
@@ -206,7 +211,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
             self._send_settlement(delivery, Message(kinds.ACK, self.queue, fields={kinds.OFFSET: delivery.offset}))
 
     def give_back(self, delivery: Delivery, reason: str) -> None:
-        """Return a message whose handler failed, without waiting for the response."""
+        """Put a message back in the queue because its handler failed. This does not wait for the response."""
         self._nack(delivery, {"reason": reason[:REASON_CHARS_MAX]})
 
     def _release(self, delivery: Delivery) -> None:
@@ -259,8 +264,8 @@ class Consumption(MessageIterator[Delivery], Confirmable):
     def goes_on(self) -> bool:
         """Return whether the application will go on to process the buffered messages.
 
-        It will if the consumer has a handler, if an ``async for`` loop is running, or if the message that the iterator
-        returned last has not been settled yet.
+        This is true if the consumer has a handler or an ``async for`` loop is running. It is also true while the
+        application has not yet settled the last message that it got from the iterator.
         """
         in_hand = self._in_hand is not None and not self._in_hand.settled
         return self._handling is not None or in_hand or (self._loop is not None and self._loop() is not None)

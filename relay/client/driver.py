@@ -1,4 +1,7 @@
-"""Runs the client's state machine on an event loop and performs the effects that it returns.
+"""Runs the client's protocol state machine (the *core*) on an event loop.
+
+The core does no I/O. It returns *effects*, which are objects that describe actions such as sending a frame or calling a
+callback. The driver performs those actions.
 
     application ─▶ Client ───────────▶ run(call) ─▶ core ─▶ effects ─▶ connections, waiters, callbacks, handlers
     event loop ──▶ TransportAdapter ─▶ run(call) ─┘
@@ -78,7 +81,7 @@ class Driver:
     # --- calling the core -----------------------------------------------------------------------------------------
 
     def run(self, call: Callable[[float], T]) -> T:
-        """Run ``call(now)`` against the core, then perform the resulting effects."""
+        """Run ``call(now)``, a function that operates on the core, and then perform the resulting effects."""
         now = self.runtime.now()
         try:
             return call(now)
@@ -88,7 +91,7 @@ class Driver:
                 self._drain()
 
     def tell(self, message: Message) -> None:
-        """Send ``message`` without expecting a response. This is a faster form of ``run`` for ``Requests.tell``."""
+        """Send ``message`` without expecting a response. This is faster than calling ``Requests.tell`` via ``run``."""
         now = self.runtime.now()
         try:
             self.core.requests.tell(message, now)
@@ -103,7 +106,10 @@ class Driver:
                     self._drain()
 
     async def wait(self, call: Callable[[Waiter, float], object]) -> Any:
-        """Run ``call(waiter, now)`` against the core and await the waiter. Cancellation abandons the request."""
+        """Run ``call(waiter, now)``, a function that starts a request in the core, and wait for the result.
+
+        ``waiter`` is a new future that receives the result. If the wait is cancelled, the request is abandoned.
+        """
         waiter = self.runtime.waiter()
         self.run(lambda now: call(waiter, now))
         try:

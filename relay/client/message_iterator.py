@@ -29,7 +29,7 @@ class MessageIterator(Generic[Item]):
         self._ended = False
         self._error: RelayError | None = None
         self._in_hand: Item | None = None
-        """The item returned last, until the next one is requested."""
+        """The item that was returned most recently. It is kept until the next item is requested."""
 
     def _wake(self) -> None:
         if self._waiting is not None:

@@ -1,4 +1,7 @@
-"""The client's configuration: identity, limits, timeouts and transport settings. Names end with their unit."""
+"""The client's configuration: identity, limits, timeouts and transport settings.
+
+The name of an option includes its unit, such as ``_s`` for seconds or ``_bytes``.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         token: A bearer token.
-        token_wanted: Whether the application has a token callback. It is called before connecting without a token,
-            and when the server requests a new one.
+        token_wanted: Whether the application has a token callback. The callback is called when the client is about to
+            connect and has no token, and when the server requests a new token.
         info: A small JSON value for the server's hooks.
     """
 
@@ -50,7 +53,9 @@ class TlsFiles(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SecureChannel(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings for the secure channel, which addresses with a ``key`` parameter use.
+    """Settings for the secure channel, which is relay's own encryption for connections without TLS.
+
+    It is used if the server's URL has a ``key`` parameter.
 
     Attributes:
         private: The client's 32-byte private key, if it authenticates with one.
@@ -75,7 +80,11 @@ class KcpSettings(msgspec.Struct, frozen=True, kw_only=True):
     key: str = ""
     profile: str = "default"
     error_correction: str = "profile"
-    """``profile`` for the profile's default, ``off``, or the data and parity packets per group, such as ``10/3``."""
+    """The amount of forward error correction.
+
+    ``10/3`` adds 3 parity packets to every 10 data packets. ``off`` disables error correction, and ``profile`` uses the
+    profile's default.
+    """
     mtu: int = 1400
 
     def __repr__(self) -> str:
@@ -92,7 +101,10 @@ class DirectSettings(msgspec.Struct, frozen=True, kw_only=True):
     queue_bytes_max: int = 16_777_216
     """The limit on unacknowledged bytes. Beyond it, sending raises ``Full``."""
     held_bytes_max: int = 67_108_864
-    """The limit on received bytes buffered during a pause or after a gap. Beyond it, the conversation ends."""
+    """The limit on received bytes that are buffered because delivery is paused or an earlier message is missing.
+
+    The conversation ends if the limit is exceeded.
+    """
 
 
 Function = TypeVar("Function", bound=Callable[..., Any] | None)
@@ -105,7 +117,7 @@ class Traced(Protocol):
         """Add the current trace context to an outgoing message."""
 
     def handler(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Wrap a handler so that each call joins the trace of its message."""
+        """Wrap a handler so that each call is recorded as part of the trace of the message that it handles."""
 
 
 class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -134,11 +146,12 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     resume: bool = True
     """Whether to request session resumption after a lost connection."""
     operates: bool = False
-    """Marks an operator's client, which a node admits even while it is draining."""
+    """Whether this client is an operator's tool. A node admits such a client even while the node is draining."""
     unacked_bytes_max: int = 1_048_576
     """The size of the resume buffer, which holds sent frames until the server acknowledges them.
 
-    When it is full, further frames wait, so that no frame needed to resume the session is discarded.
+    Those frames are needed to resume the session, so they are never discarded. When the buffer is full, further frames
+    wait in the send queue.
     """
     queue_frames_max: int = 10_000
     """The limit on frames waiting in the send queue. Beyond it, sending raises ``Full``."""
@@ -161,7 +174,10 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     addresses_max: int = 32
     """The limit on known server addresses, including those that the server advertises."""
     filters: tuple[str, ...] = ()
-    """The transfer filters that this client can decode. The server need not decode bodies that use these filters."""
+    """The transfer filters that this client can decode.
+
+    The server can pass on a body that uses only these filters without decoding it first.
+    """
     tls: TlsFiles = TlsFiles()
     secure: SecureChannel = msgspec.field(default_factory=SecureChannel)
     kcp: KcpSettings = KcpSettings()

@@ -1,15 +1,16 @@
 """Tracks a consumer's unsettled messages, renews their leases and suppresses duplicates.
 
-A delivery is in one of these stages until it is settled:
+A message is *settled* when the application acknowledges it or returns it to the queue. Its *lease* is the time that the
+server waits for this before it delivers the message again. Until it is settled, a message is in one of these stages:
 
     WAITING   buffered for an iterator or a handler
-    IN_HAND   returned by an iterator that has not requested the next message yet
+    IN_HAND   returned by an iterator, and the application has not requested the next message yet
     AT_WORK   in a running handler or an ``async with`` block
     LOOSE     none of these; its lease is allowed to expire
 
 Leases are renewed for at most ``held_s_max``. A message can still be redelivered if the server cannot renew leases, the
-event loop stalls or the session is lost. The duplicate is not passed to the application: if the original is still
-being processed, its ack or nack covers both. If the original was recently acknowledged, the ack is sent again.
+event loop stalls or the session is lost. The duplicate is not passed to the application. If the original is still being
+processed, settling it also settles the duplicate. If the original was recently acknowledged, the ack is sent again.
 """
 
 from __future__ import annotations
@@ -129,7 +130,8 @@ class LeaseTracker:
     def _renew_all(self, now: float) -> None:
         """Renew the leases that have less than about two thirds of their time left.
 
-        This runs three times per lease period, so no lease comes close to expiring and quick jobs need no renewal.
+        This runs three times per lease period, so no lease comes close to expiring. A message that is handled quickly
+        needs no renewal.
         """
         self._planned = False
         core = self._driver.core

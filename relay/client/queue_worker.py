@@ -1,10 +1,10 @@
-"""Runs the application's handler for queue messages, and settles each according to the result.
+"""Runs the application's handler for queue messages, and acknowledges or rejects each message.
 
-A message is acknowledged if the handler returns, and returned to the queue if it raises. In ``explicit`` mode the
-handler settles messages itself.
+A message is acknowledged if the handler returns, and returned to the queue if it raises. In ``explicit`` mode, the
+handler must call ``ack`` or ``nack`` itself.
 
-Coroutine handlers run concurrently. A synchronous handler blocks the event loop, so after a slow call the worker yields
-to the loop, which lets acknowledgements, renewals and responses through.
+Coroutine handlers run concurrently. A synchronous handler blocks the event loop, so the worker yields to the loop after
+a slow call. The client can then send acknowledgements and lease renewals, and receive responses.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ Worker = Callable[["Delivery"], Any]
 
 
 class QueueWorker:
-    """Runs the handler of one consumer. Messages wait in ``behind`` after a synchronous handler has been slow."""
+    """Runs the handler of one consumer.
+
+    ``behind`` holds the messages that are waiting while the worker yields to the event loop after a slow call.
+    """
 
     def __init__(self, driver: Driver, consumption: Consumption, handler: Worker, explicit: bool) -> None:
         self._driver = driver

@@ -108,21 +108,22 @@ class QueueCalls:
     ) -> Consumption:
         """Consume messages from a queue.
 
-        The consumer survives a lost session: it is restored, and unsettled messages are redelivered.
+        Each message must be *settled*, that is, acknowledged or returned to the queue. If the session is lost, the
+        consumer is restored in the new session, and unsettled messages are redelivered.
 
         Args:
             queue: The queue name, or ``$inbox`` for the user's own inbox.
             handler: A function or coroutine function to call with each ``Delivery``. If omitted, iterate over the
                 result and settle each delivery yourself.
-            credits: The prefetch count, which limits unsettled messages and so concurrent handlers. Use 1 to
-                process messages in order.
-            lease_s: The ack timeout for one message. The default is the queue's.
+            credits: The prefetch count: the maximum number of messages that have been delivered but not yet settled. It
+                also limits how many handlers run concurrently. Use 1 to process messages in order.
+            lease_s: The ack timeout for one message. The default is the queue's own setting.
             ack: With ``auto``, a message is acknowledged when the handler returns and redelivered later if it
                 raises. With ``explicit``, the handler must settle it.
-            on_end: Called with None or the error when the consumer ends.
+            on_end: Called when the consumer ends. The argument is the error, or None if there was none.
 
         Returns:
-            The consumer. Await it for the server's confirmation.
+            The consumer. Await it to wait for the server's confirmation.
 
         Raises:
             ConfigError: If this client is already consuming ``queue``.

@@ -12,8 +12,8 @@ KEPT: Final = 2 * UNCONFIRMED_MAX
 DRIFT: Final = 0.01
 """How strongly a delayed update corrects the estimate of the room's clock.
 
-The estimate is based on the update that arrived fastest. Each slower update moves the estimate by this fraction of its
-extra delay.
+The estimate is based on the update with the lowest network delay. When an update takes longer than that to arrive, the
+estimate is adjusted by this fraction of the difference.
 """
 
 
@@ -55,7 +55,9 @@ class SnapshotBuffer:
         return True
 
     def time(self, now: float) -> float:
-        """Estimate the room's time. The result is the timestamp of an update that would arrive at local time ``now``.
+        """Estimate the time on the room's clock.
+
+        The result is the timestamp that an update would have if it arrived at the local time ``now``.
         """
         return now - self._lag
 

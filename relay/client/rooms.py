@@ -31,7 +31,7 @@ LOOK_S: Final = 0.25
 """How often to check whether input must be resent, or the room must be rejoined in a new session."""
 AGAIN_S: Final = 0.01
 LOSSY: Final = ("udp", "quic")
-"""On these transports, each input is sent a second time after ``AGAIN_S``."""
+"""The transports that can lose messages. On these, each input is sent a second time after ``AGAIN_S``."""
 EARLY_MAX: Final = 1000
 FIRST_S: Final = 30.0
 """How long to wait for the first snapshot."""
@@ -115,7 +115,7 @@ class Rooms:
     async def seat(self, criteria: JoinCriteria, seated: Callable[[Seat], JoinedRoom]) -> JoinedRoom:
         """Request a seat, and call ``seated`` to create the ``JoinedRoom``.
 
-        Updates that arrived before the response are then delivered to it.
+        Updates that arrived before the server's response are then delivered to the new ``JoinedRoom``.
         """
         self._pending_joins += 1
         try:
@@ -218,7 +218,8 @@ class JoinedRoom:
     def input(self, value: object) -> int:
         """Set the player's current input, and return its sequence number.
 
-        The room receives this input or a newer one. Raises ``Denied`` for a spectator.
+        The input is resent until the room has received it, unless a newer input replaces it first. Raises ``Denied``
+        for a spectator.
         """
         if self.spectator:
             raise errors.Denied("a spectator has no input")

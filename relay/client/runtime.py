@@ -63,7 +63,9 @@ class Runtime(Protocol):
         """Run ``coroutine`` in the background. It must not raise anything except cancellation."""
 
     def open(self, address: Address, line: TransportAdapter) -> Task:
-        """Connect to ``address`` and report the outcome to ``line``. Cancelling the task ends the attempt silently.
+        """Connect to ``address``, and report the outcome to the transport adapter ``line``.
+
+        If the returned task is cancelled, the attempt ends and nothing is reported.
         """
 
     def watch(self, descriptor: int, readable: Callable[[], None]) -> Task:
@@ -89,7 +91,10 @@ class OneShotEvent:
         self._error: BaseException | None = None
 
     def happen(self, error: BaseException | None = None) -> None:
-        """Resume all current and future waiters, raising ``error`` in them if given. Later calls do nothing."""
+        """Fire the event, which wakes all current and future waiters. Later calls do nothing.
+
+        If ``error`` is given, it is raised in each waiter.
+        """
         if not self._over:
             self._over, self._error = True, error
             waiters, self._waiters = self._waiters, []

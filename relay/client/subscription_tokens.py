@@ -42,7 +42,7 @@ class TokenRenewer:
         self._interval_s: float | None = None
         self._joined = self._fetching = self._stopped = False
         self._replaced_expired = False
-        """Whether the current token replaces an expired one and has not been confirmed yet."""
+        """True if the current token is a replacement for an expired one, until the server has accepted it."""
 
     def renew(self) -> None:
         """Get a token and send it to the server."""

@@ -31,7 +31,10 @@ Handler = Callable[[Call], Any]
 
 
 class MessageStream(MessageIterator[Event]):
-    """Delivers messages to a callback or an ``async for`` loop. It ends with ``Full`` if ``events_max`` is exceeded."""
+    """Delivers messages to a callback or an ``async for`` loop.
+
+    If more than ``events_max`` messages are waiting in its buffer, the stream ends with the error ``Full``.
+    """
 
     def __init__(self, driver: Driver, callback: Callback | None) -> None:
         MessageIterator.__init__(self, driver)
@@ -39,7 +42,10 @@ class MessageStream(MessageIterator[Event]):
         self._running: dict[Event, None] = {}
         """Events whose callback returned an awaitable that has not completed."""
         self._loops = False
-        """Whether ``async for`` is in use, in which case the most recent event is still being handled."""
+        """Whether the application reads with ``async for``.
+
+        If so, the event that was returned last counts as unhandled until the loop requests the next one.
+        """
         if callback is not None and inspect.iscoroutinefunction(callback):
             # Run coroutine callbacks one at a time, in order. Synchronous ones are called immediately.
             self._callback = None
@@ -125,9 +131,9 @@ class Confirmable:
 class Subscription(MessageStream, Confirmable):
     """A subscription, as returned by ``Client.subscribe``.
 
-    Await it for the server's confirmation, and iterate over it for the events. As an async context manager, it
-    unsubscribes on exit. After a new session starts, presence changes that were missed are delivered as ordinary
-    presence events. The attributes are set on confirmation.
+    Await it to wait for the server's confirmation, and iterate over it to receive the events. As an async context
+    manager, it unsubscribes on exit. After a new session starts, presence changes that were missed are delivered as
+    ordinary presence events. The attributes are set when the server confirms the subscription.
 
     Attributes:
         name: The channel name or pattern.

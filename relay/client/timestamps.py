@@ -10,7 +10,10 @@ from relay.errors import BadBody
 
 
 def ms_of(name: str, at: int | datetime) -> int:
-    """Convert the argument ``name`` to Unix time in ms. Raises ``BadBody`` for a naive ``datetime``."""
+    """Convert ``at`` to Unix time in ms.
+
+    Raises ``BadBody`` for a naive ``datetime``. ``name`` is the argument name to use in the error message.
+    """
     if not isinstance(at, datetime):
         return at
     if at.tzinfo is None:

@@ -2,8 +2,8 @@
 
     sender's span ─▶ traceparent field ─▶ the node's spans ─▶ a span around the receiver's handler
 
-It requires ``opentelemetry-api``, and uses the exporters that the application has configured. Without it, the client
-treats ``traceparent`` like any other field.
+It requires ``opentelemetry-api``, and uses the exporters that the application has configured. If tracing is not
+enabled, the client treats ``traceparent`` like any other field.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ _PROPAGATOR = TraceContextTextMapPropagator()
 
 
 class Tracing:
-    """Propagates trace context and creates spans for handlers. ``tracer`` defaults to the global provider's."""
+    """Propagates trace context and creates spans for handlers.
+
+    By default, ``tracer`` is obtained from OpenTelemetry's global tracer provider.
+    """
 
     def __init__(self, tracer: Tracer | None = None) -> None:
         self._tracer = tracer or get_tracer("relay.client")

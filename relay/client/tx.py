@@ -112,7 +112,10 @@ class _Closable:
         self.write = transport.write
 
     def close(self) -> None:
-        """Close after flushing. The producer is unregistered first, because it would keep a TLS connection open."""
+        """Close after flushing.
+
+        The producer is unregistered first, because Twisted keeps a TLS connection open while it has a producer.
+        """
         IConsumer(self._transport).unregisterProducer()
         self._transport.loseConnection()
 

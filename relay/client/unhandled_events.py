@@ -3,8 +3,9 @@
 An event is handled when its callback returns, or when the awaitable that the callback returned completes. In an ``async
 for`` loop, it is handled when the loop requests the next event. An event read with ``anext`` is handled immediately.
 
-Nothing is recorded per event. Position queries are rare, so they inspect the buffers instead. If the application
-discards a buffer, the events in it no longer count as unhandled.
+``Client.position`` is rarely called, so the client does not track each event as it is handled. Instead, it inspects the
+subscriptions' buffers when the position is requested. If the application discards a buffer, the events in it no longer
+count as unhandled.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def _counts(name: str, message: Message) -> bool:
 
 
 class UnhandledEvents:
-    """Computes one client's handled position in a channel.
+    """Computes the position up to which the application has handled a channel's events.
 
     Attributes:
         current: The message whose listeners are being called.
@@ -50,7 +51,8 @@ class UnhandledEvents:
     def wake(self, waiter: Waiter) -> None:
         """Resume an iterator, but only after every listener has received the current message.
 
-        A Deferred resumes its coroutine synchronously, and that coroutine might query the position.
+        A Deferred resumes its coroutine synchronously. If that coroutine requested the position before all listeners
+        had received the message, the result would be wrong.
         """
         if self.current is None:
             waiter.succeed(None)
@@ -68,7 +70,7 @@ class UnhandledEvents:
     def behind(
         self, found: Position | None, name: str, listeners: Iterable[Any], queue: Iterable[Effect]
     ) -> Position | None:
-        """Return the position of the last handled event, given that of the last received one (``found``).
+        """Return the position of the last handled event. ``found`` is the position of the last received event.
 
         The result is just before the first unhandled event. That event is either buffered by one of ``listeners``, or
         still waiting for delivery in ``queue``.
@@ -83,7 +85,7 @@ class UnhandledEvents:
                 messages = list(islice(told, 1))
         if not messages:
             return found
-        # An event from a different epoch than the newest one is older than it.
+        # Events from an earlier epoch are older than all events of the current epoch.
         newest = "" if found is None else found.epoch
         first = min(messages, key=lambda each: (each.get(kinds.EPOCH, "") == newest, each.get(kinds.OFFSET)))
         return Position(first.get(kinds.OFFSET) - 1, first.get(kinds.EPOCH, ""))

@@ -1,5 +1,6 @@
-"""Peer-to-peer conversations between two clients, relayed by the node until a direct path opens
-(``docs/guides/peer-to-peer.md``).
+"""Peer-to-peer conversations between two clients.
+
+The node relays a conversation until a direct network path opens. See ``docs/guides/peer-to-peer.md``.
 
     manager ─▶ conversation ─▶ path_selection ─┬─▶ relayed_path   through the node
                                                ├─▶ hole_punch     to a Python client

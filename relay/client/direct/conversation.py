@@ -85,8 +85,8 @@ class Direct:
         """Send a one-way message without waiting.
 
         Returns:
-            False if the send window is full. Await :meth:`room` before sending more, or sending eventually
-            raises ``Full``.
+            False if the send window is full. In that case, await :meth:`room` before sending more. If you keep sending,
+                the method eventually raises ``Full``.
         """
         check_name(name)
         self._listener.send(compose(kinds.PUSH, name, value, {}, codec))
@@ -99,7 +99,10 @@ class Direct:
     async def push(
         self, name: str, value: Any = b"", *, codec: str | int | None = None, ack: bool = True
     ) -> None:
-        """Send a one-way message and wait until it is received or, if ``ack`` is False, until the window has space."""
+        """Send a one-way message, and wait until the other client has received it.
+
+        If ``ack`` is False, wait only until the send window has space.
+        """
         self.tell(name, value, codec=codec)
         await (self._listener.confirmed() if ack else self._listener.room())
 
@@ -119,7 +122,9 @@ class Direct:
     pull = call  # The protocol's name for a call.
 
     def on_push(self, name: str, callback: Callback) -> None:
-        """Call ``callback(event)`` for each push named ``name``. The name ``**`` matches all otherwise unhandled ones.
+        """Call ``callback(event)`` for each push named ``name``.
+
+        A callback for the name ``**`` receives every push that has no other callback.
         """
         self._listener.pushes[name] = callback
 
@@ -242,7 +247,7 @@ class ConversationListener:
         return reply
 
     def hold(self, reason: str) -> None:
-        """Pause delivery until ``reason`` is released."""
+        """Pause delivery until ``release`` is called with the same ``reason``."""
         self._pause_reasons.add(reason)
         self._paths().counted.paused = True
 

@@ -5,9 +5,12 @@
     caller     detect NAT ─ offer ─▶                        $direct.plan ─ method ─▶ punch ─ found ─ "?" ─▶
     callee                           detect NAT ─ offer ─▶                           punch             "!" ─ path open
 
-Offers carry ephemeral X25519 keys, from which the probe and record keys are derived. They are only as trustworthy as
-the node that forwards them, because the node vouches for each side's identity. The caller chooses the path, and the
-callee uses the one on which the first record arrives. Data then flows on the socket that found the path.
+The caller is the client that started the conversation, and the callee is the other client. Each sends an offer that
+contains an ephemeral X25519 public key. The keys that protect the probes and the data are derived from these two. The
+offers travel through the node, and only the node vouches for each side's identity, so the clients must trust it.
+
+The probes may find several working paths. The caller chooses one, and the callee uses the path on which the caller's
+first encrypted record arrives. Data then flows on the socket that found that path.
 """
 
 from __future__ import annotations
@@ -55,7 +58,8 @@ class Signal(msgspec.Struct, frozen=True):
 class PunchSignaling(Protocol):
     """The services that a hole punching attempt needs from the node.
 
-    ``seen`` is the other client's address as the node sees it, or "" to forbid guessing ports.
+    ``seen`` is the other client's address as the node sees it. If it is "", the attempt must not try to guess that
+    client's ports.
     """
 
     calling: bool

@@ -1,4 +1,7 @@
-"""The interfaces between a conversation and an attempt to open a direct path."""
+"""The interfaces between a peer-to-peer conversation and an attempt to open a direct network path for it.
+
+A path carries *records*. Each record holds one message of the conversation, or just an acknowledgement.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A reliable, encrypted link over a punched UDP path.
+"""A reliable, encrypted link between two clients, over a UDP path that was opened by hole punching.
 
 KCP provides ordering and retransmission, and each datagram is a record of the secure channel::
 
@@ -35,7 +35,8 @@ class SecureKcpLink:
     """Sends and receives a conversation's records over encrypted KCP.
 
     Args:
-        held_bytes_max: The limit for a partially received record, and for unacknowledged outgoing data.
+        held_bytes_max: The maximum size of a partially received record. The same limit applies to outgoing data that
+            has not been acknowledged.
 
     Attributes:
         answered: Set when the other side responds. The keepalive check resets it.

@@ -118,7 +118,7 @@ class ConversationManager:
         if (await verdict if inspect.isawaitable(verdict) else verdict) is False:
             raise Refused("declined")
         direct, runtime = self._begin(invite, False), self._driver.runtime
-        # Deferred until this reply is sent, because the node rejects the conversation's messages before that.
+        # Deferred until this reply is sent, because until then the node rejects the conversation's messages.
         runtime.call_at(runtime.now(), lambda: self._spawn(self._hand_over(handler, direct)))
         return CallAccepted((PUNCH,))
 

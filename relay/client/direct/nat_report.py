@@ -37,7 +37,8 @@ class NatReport(msgspec.Struct, frozen=True):
         local: The client's local IP addresses.
         outside: The external IP address, or "" if it is unknown.
         translated: Whether the client is behind a NAT.
-        admits: The senders whose datagrams get through. "Known" means that the client has sent to them.
+        admits: Which senders the NAT accepts datagrams from. In its values, "known" refers to a destination that the
+            client has already sent to.
         servers: The number of STUN servers that the node advertises.
         turn: Whether the node offers a TURN server.
     """

@@ -4,8 +4,9 @@
 
     node ── an attempt succeeds ──▶ direct ── silent or closed ──▶ node ── the caller backs off and retries
 
-The caller numbers its attempts (``generation``), and the callee restarts when it sees a higher number. A conversation
-ends when the node no longer knows it and no direct path is open.
+The relayed path goes through the node. The caller, which is the client that started the conversation, gives each
+attempt a number (``generation``). When the other client sees a higher number, it abandons its current attempt and
+starts a new one. A conversation ends if the node no longer relays it and no direct path is open.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ This is also how often the conversation checks whether the client has a new sess
 """
 ATTEMPTS_KEPT: Final = 16
 HASTE_S: Final = 4.0
-"""The callee rejects a caller that starts ``ATTEMPTS_KEPT`` attempts within this many seconds.
+"""The conversation is ended if the caller starts ``ATTEMPTS_KEPT`` attempts within this many seconds.
 
-Such a caller is not backing off, and each attempt makes the callee open sockets and send probes.
+Such a caller is not backing off, and each attempt forces the other client to open sockets and send probes.
 """
 
 
@@ -47,7 +48,7 @@ class PathListener(Protocol):
         """Handle the next frame from the other client. Raises ``RemoteProtocolError``."""
 
     def progressed(self) -> None:
-        """Called when frames may have been acknowledged or the window may have space."""
+        """Called when frames may have been acknowledged, or when space may have become free in the send window."""
 
     def moved(self) -> None:
         """Called when ``PathSelector.direct`` changes."""
@@ -243,7 +244,8 @@ class PathSelector:
     def _watch(self) -> None:
         """Check periodically whether the client has a new session, and if so stop using the relayed path.
 
-        The relayed path belongs to the old session and ends with it. The node cannot notify the new session of this.
+        The relayed path belongs to the old session and ends with it. The node cannot report that to the new session, so
+        the client has to poll.
         """
         if self._session_now() == self._session:
             self._timers.after("watch", REPEAT_S, self._watch)

@@ -15,14 +15,15 @@ from relay.wire.message import Message
 WINDOW_BYTES: Final = 393_216
 """The size of the send window.
 
-By default, the node buffers 1 MiB for each receiver. That is enough for a full window and a retransmission of it.
+By default, the node buffers 1 MiB for each receiver. The window is small enough to fit in that buffer twice, which
+allows for a retransmission.
 """
 BATCH_BYTES: Final = 131_072
 BATCHES_MAX: Final = 4
 LINE_BYTES: Final = 33
-"""The maximum number of bytes that a record adds to the frame that it carries."""
+"""The maximum size of a record's header. A record consists of this header and one frame of the conversation."""
 ENVELOPE_BYTES: Final = 512
-"""The space reserved for the frame that carries a batch."""
+"""The space reserved for the overhead of the ``$direct.send`` call that carries a batch."""
 
 
 class ReplyWaiter:

@@ -6,8 +6,10 @@ Frames are numbered independently of the path and buffered until they are acknow
     send ─▶ waiting ─▶ in flight ─▶ acknowledged         receive ─▶ reorder buffer ─▶ deliver ─▶ acknowledge
                   ◀─ path change ─┘
 
-A frame is acknowledged only when it is delivered. A paused receiver therefore fills the sender's window, which is the
-only backpressure mechanism.
+Each frame travels in a *record*, which also carries the frame's number and an acknowledgement.
+
+A frame is acknowledged only when it is delivered to the application. If the receiver is paused, the sender's window
+therefore fills up and the sender stops. There is no other backpressure mechanism.
 """
 
 from __future__ import annotations
@@ -26,8 +28,9 @@ FRAMES_MAX: Final = 4096
 """The maximum number of frames in flight in one direction. The browser client assumes the same value."""
 
 Line = tuple[int, int, bytes]
-"""A record: the frame's sequence number, the count of frames received, and the frame. A bare acknowledgement has the
-number 0 and an empty frame.
+"""A record, as a tuple of a frame's sequence number, the number of frames received so far, and the frame itself.
+
+A record that is only an acknowledgement has the sequence number 0 and an empty frame.
 """
 
 
@@ -114,7 +117,8 @@ class SequencedChannel:
         write: Sends a record on the current path.
         deliver: Receives each incoming frame, in order.
         window_bytes: The limit on bytes in flight. A single larger frame is allowed.
-        early_bytes_max: The limit on bytes buffered because of a gap or a pause.
+        early_bytes_max: The limit on received bytes that are buffered because an earlier frame is missing or delivery
+            is paused.
 
     Attributes:
         sent: The number of frames passed to ``send``.
@@ -146,7 +150,7 @@ class SequencedChannel:
 
     @property
     def roomy(self) -> bool:
-        """Whether no frame is waiting for window space."""
+        """True unless frames are waiting for space in the send window."""
         return not self._waiting
 
     def send(self, frame: bytes) -> int:

@@ -1,6 +1,7 @@
 """Makes the requests to the node that are needed to open a direct path between two clients.
 
-They fetch the STUN and TURN servers, ask which hole punching method to try, and report whether it worked.
+These requests fetch the addresses of the STUN and TURN servers, ask which hole punching method to try, and report
+whether it worked.
 """
 
 from __future__ import annotations

@@ -19,7 +19,10 @@ READS_MAX: Final = 256
 """The maximum number of datagrams read per readiness event."""
 DATAGRAM_BYTES_MAX: Final = 2048
 SPARE_DESCRIPTORS: Final = 32
-"""How many sockets to close again if the process runs out of file descriptors, so that the application has some."""
+"""If the process runs out of file descriptors, this many of the newly opened sockets are closed again.
+
+That leaves some descriptors for the application.
+"""
 STUN_PORT: Final = 3478
 _MAPPED: Final = "::ffff:"
 
@@ -35,7 +38,8 @@ class Sockets:
     def add(self, count: int) -> range:
         """Open ``count`` more sockets, or fewer if file descriptors run out.
 
-        Raises ``OSError`` if the set's first socket cannot be opened, or if opening fails for any other reason.
+        Running out of descriptors raises ``OSError`` only if the set has no socket at all. Any other failure to open a
+        socket always raises ``OSError``.
         """
         first = len(self._open)
         for number in range(first, first + count):

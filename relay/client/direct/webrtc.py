@@ -1,4 +1,6 @@
-"""A direct path to a browser over a WebRTC data channel. It uses aiortc and the signaling of ``relay-direct.js``.
+"""A direct path to a browser over a WebRTC data channel.
+
+It uses aiortc, and exchanges the same signaling messages as the browser client's ``relay-direct.js``.
 
 aiortc requires asyncio and is CPU-intensive. Each attempt therefore runs in a ``Peer``, which has its own thread and
 event loop, even if the client also uses asyncio. A socket pair wakes the client's loop when that thread has events.
@@ -35,7 +37,7 @@ Servers = Callable[[], Awaitable[list[Json]]]
 def may_probe(candidate: str) -> bool:
     """Return whether the address of an SDP candidate is safe to probe.
 
-    Public and private addresses are safe, as in hole punching, and so are ``.local`` names.
+    As in hole punching, ordinary public addresses and private network addresses are safe. So are ``.local`` names.
     """
     words = candidate.split()
     return len(words) >= 8 and (words[4].endswith(".local") or scope_of(words[4]) in ("public", "private"))

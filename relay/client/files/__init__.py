@@ -7,6 +7,6 @@
     async with Receiver(client, Path("inbox"), accept, on_received):    # relay.client.files.receiving
         await client.wait_closed()
 
-``transfer`` copies the chunks from a local or stored file to another client, the node's file store or a local
-directory.
+Both directions use the ``transfer`` module, which copies a file in chunks. The source is a local file or a file that is
+stored on the node. The destination is another client, the node's file store or a local directory.
 """

@@ -64,7 +64,8 @@ async def send(
         to: The recipient's user name.
         name: The file name that the recipient sees. The default is the name of ``path``.
         device: Send only to this device of the user.
-        store: When to leave the file on the node: ``never``, ``away`` (if no client is receiving) or ``always``.
+        store: When to upload the file to the node's file store instead: ``never``, ``always``, or ``away`` (only if
+            none of the recipient's clients is available to receive it).
         keep_s: How long the node keeps a stored file; 0 for the node's default.
         direct: Whether to use a direct path if one can be opened.
         wait: Whether to wait for a recipient that is not online yet.

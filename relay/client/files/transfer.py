@@ -28,7 +28,10 @@ AGAIN_S_MAX: Final = 1.0
 DAMAGED_MAX: Final = 3
 """Give up after this many consecutive corrupt chunks, since the network is then unlikely to be the cause."""
 WINDOW_BYTES_MAX: Final = 4_194_304
-"""The largest window that the sender uses, even if the receiver grants more. This is half of the default send queue."""
+"""The maximum number of bytes that the sender has in flight, even if the receiver allows more.
+
+This is half the default size of the client's send queue.
+"""
 PIECE_BYTES_MIN: Final = 16_384
 
 

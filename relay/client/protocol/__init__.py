@@ -1,1 +1,5 @@
-"""The client's protocol state machine. It does no I/O: ``core`` takes input and returns ``effects``."""
+"""The client's protocol state machine.
+
+It does no I/O. The ``core`` module processes input and returns a list of actions, which are defined in ``effects``.
+``relay.client.driver`` performs those actions.
+"""

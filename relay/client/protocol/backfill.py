@@ -1,4 +1,7 @@
-"""Fetches missed events from channel histories, page by page and a few channels at a time."""
+"""Fetches missed events from channel histories, page by page and a few channels at a time.
+
+Fetching the events that one channel has missed is called a *backfill*.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +31,11 @@ class BackfillCursor(msgspec.Struct, eq=False):
 
     Attributes:
         filling: Whether a backfill is queued or running.
-        away: Whether a session was lost and it is not yet known if that caused a gap.
+        away: Whether the client has started a new session and does not know yet if it missed any events.
         again: Whether ``held`` overflowed, so that another backfill is needed.
         partial: Whether the subscription filters events.
         number: Identifies the current backfill, so that stale responses can be ignored.
-        held: Live events buffered until the gap before them is filled.
+        held: Newly published events, which are buffered until the missed events before them have been fetched.
     """
 
     name: str

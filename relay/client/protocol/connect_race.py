@@ -3,12 +3,13 @@
     waiting ── begin ──▶ running ── the server responds ──▶ winner; the other attempts return to waiting
                            └── lost or timed out ──▶ out
 
-Transports are raced because a network may silently block UDP. The hello is sent only on the winner, so that two
-sessions are never created. The exception is a transport without its own handshake (KCP), where the hello is the only
-way to get a response.
+A network may silently block UDP, so the client tries several transports and uses the first that gets a response. It
+sends its handshake request (the hello) only on that winning transport, to avoid creating two sessions. KCP is an
+exception: it has no handshake of its own, so sending the hello is the only way to get a response.
 
-During a reconnect the network may recover at any moment, but TCP retransmits less and less often. So an additional
-stream attempt is started every ``AGAIN_S``.
+During an outage, a pending TCP connection attempt retries at longer and longer intervals, so it is slow to notice that
+the network has recovered. While reconnecting, the client therefore starts an additional attempt every ``AGAIN_S``
+seconds on transports that are based on TCP.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class ConnectRace:
         self.deadline = _INF
         self._again = False
         self._due: dict[int, float] = {}
-        """The deadline for the welcome on each attempt."""
+        """For each attempt, the time by which the server's handshake response must arrive."""
         self._number = 0
         self._options = options
         self._effects = effects
@@ -60,7 +61,10 @@ class ConnectRace:
         self._why: list[str] = []
 
     def open(self, ways: Iterable[Address], now: float, again: bool = False) -> None:
-        """Start a race over ``ways``, which must not be empty. ``again`` enables repeated stream attempts."""
+        """Start a race between the addresses ``ways``, of which there must be at least one.
+
+        If ``again`` is true, an additional TCP attempt is started every ``AGAIN_S`` seconds.
+        """
         self._again = again
         self._waiting = deque(ways)
         self._due.clear()
@@ -85,7 +89,10 @@ class ConnectRace:
         self._effects.append(Connect(self.attempt, self.way))
 
     def spread(self, attempt: int, places: Sequence[str], now: float) -> None:
-        """Queue attempts for the remaining IP addresses of a host that resolved to several."""
+        """Handle a host name that resolved to several IP addresses, ``places``.
+
+        ``attempt`` is already trying the first address. Queue an attempt for each of the others.
+        """
         way = self.running.get(attempt)
         if way is not None and not way.at:
             first, *others = (msgspec.structs.replace(way, at=place) for place in places)
@@ -120,7 +127,10 @@ class ConnectRace:
             self.out(attempt, reason)
 
     def proceed(self, now: float) -> str:
-        """Start the next attempt after a failure. Return "" if the race continues, or else why it failed."""
+        """Start the next attempt after a failure.
+
+        Return "" if the race continues. If every attempt has failed, return the reasons.
+        """
         if self._waiting:
             self.begin(now)
         elif not self.running:

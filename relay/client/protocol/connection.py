@@ -5,8 +5,12 @@
                     │          └─┼── lost, timeout ──┤                    │
                     └── waiting ◀┴───────────────────┴────────────────────┘
 
-Any state moves to ``closed`` on ``finish``, on a goodbye that forbids reconnecting, or when no attempts remain. The
-``token`` state is entered only if the application has a token callback and there is no valid token.
+The client's handshake request is called the *hello*, the server's response is the *welcome*, and a close frame is a
+*goodbye*.
+
+From any state, the connection moves to ``closed`` when ``finish`` is called, when a goodbye forbids reconnecting, or
+when no attempts remain. The ``token`` state is entered only if the application has a token callback and there is no
+valid token.
 
 Attempts are numbered, and events from old attempts are ignored. In ``connecting``, one attempt per transport may be
 running (``relay.client.protocol.connect_race``). Section numbers refer to ``docs/reference/protocol.md``.
@@ -60,7 +64,7 @@ class ConnectionDelegate(Protocol):
     """Receives the session events of a ``ClientConnection``."""
 
     def fresh(self, welcome: handshake.Welcome, now: float) -> None:
-        """Restore state in a new session. Frames sent during this call go out before those already queued."""
+        """Restore the client's state in a new session. Frames sent by this method precede those already queued."""
 
     def frame(self, message: Message, now: float) -> None:
         """Handle a session frame. May raise ``RemoteProtocolError``."""
@@ -113,7 +117,7 @@ class ClientConnection:
     def connected(self, attempt: int, now: float, reached: bool = True) -> None:
         """Handle an opened transport by sending the hello.
 
-        If ``reached`` is False, the server has not responded yet, and this must be called again when it does.
+        If ``reached`` is False, the server has not responded yet, and this method must be called again when it does.
         """
         race = self._race
         way = race.running.get(attempt)
@@ -185,7 +189,9 @@ class ClientConnection:
             self._effects.append(_heartbeat_frame(self, kinds.PONG))
 
     def failed(self, attempt: int, error: RelayError, now: float) -> None:
-        """Handle a protocol violation by the server. The session is discarded, since resuming could replay the frame.
+        """Handle a protocol violation by the server.
+
+        The session is discarded, because the server might send the invalid frame again if the session were resumed.
         """
         if attempt != self.attempt or self.state not in ("greeting", "ready"):
             return

@@ -5,7 +5,9 @@
       ▼                   ▼
     Reject             generation + 1: earlier deliveries can no longer be settled
 
-A message from a queue that no longer has a consumer is released immediately.
+A consumer's ``generation`` increases with each new session. A message can be acknowledged or rejected (*settled*) only
+in the generation in which it was delivered. If a message arrives for a queue that this client has stopped consuming, it
+is immediately returned to the queue.
 """
 
 from __future__ import annotations
@@ -23,14 +25,18 @@ from relay.wire import handshake, kinds
 from relay.wire.message import Fields, Message
 
 CONSUME_AGAIN_S: Final = 1.0
-"""The retry delay when restoring a consumer in a new session fails temporarily."""
+"""The delay before trying again to restore a consumer in a new session, after a temporary error."""
 
 RENEWED_MAX: Final = 1000
 """The maximum number of offsets in one renew frame. The server has a limit too."""
 
 
 class ConsumerState(msgspec.Struct, eq=False):
-    """The state of one consumer. ``listener`` is opaque to the core, and ``pending`` times out the first response."""
+    """The state of one consumer.
+
+    ``listener`` is the object that receives the messages; this module only passes it on. ``pending`` is the timeout for
+    the server's first response.
+    """
 
     queue: str
     listener: Any
@@ -55,7 +61,7 @@ class Consumers:
         """Whether the server supports lease renewal."""
 
     def welcomed(self, features: tuple[str, ...]) -> None:
-        """Record the features of a new session's server."""
+        """Record which features the server supports, at the start of a new session."""
         self.renews = "renew" in features
 
     def join(
@@ -100,7 +106,7 @@ class Consumers:
             self._effects.append(Ended(entry.listener, error))
 
     def push(self, message: Message, now: float) -> None:
-        """Deliver a queue message to its consumer, or release it if there is none."""
+        """Deliver a queue message to its consumer. If there is no consumer, return the message to the queue."""
         entry = self._entries.get(message.get(kinds.QUEUE))
         if entry is not None:
             self._effects.append(Deliver((entry.listener,), message))

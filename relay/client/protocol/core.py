@@ -11,9 +11,10 @@
                ├─ IncomingCalls      calls and pushes to this client
                └─ Consumers          queue consumers
 
-The driver calls these components and then, once their state is consistent, performs the effects that ``take`` returns.
-The core never calls the driver. Time is passed in as ``now``, in seconds on any monotonic clock, and random numbers
-come from a callable.
+The driver (``relay.client.driver``) connects this state machine to an event loop. It calls the components above, which
+record the actions that they need as *effects*. After each call has returned and the state is consistent, the driver
+collects the effects with ``take`` and performs them. The core never calls the driver. Time is passed in as ``now``, in
+seconds on any monotonic clock, and random numbers come from a callable.
 """
 
 from __future__ import annotations
@@ -162,8 +163,8 @@ class ClientCore:
     def close(self, now: float) -> None:
         """Close gracefully, or immediately if already closing.
 
-        Incoming calls stop. The client then waits up to ``close_timeout_s`` for pending requests, running handlers and
-        acknowledgements.
+        The client stops accepting calls. It then waits up to ``close_timeout_s`` for pending requests, running handlers
+        and acknowledgements.
         """
         if self.link.state == "closed":
             return
@@ -184,7 +185,8 @@ class ClientCore:
     def fresh(self, welcome: handshake.Welcome, now: float) -> None:
         """Restore the client's state in a new session.
 
-        This covers the bound user, the last will, subscriptions, registrations, consumers and pending requests.
+        This covers the user set with ``bind``, the last will, subscriptions, registrations, consumers and pending
+        requests.
         """
         self.calls.revoke_all()
         self.consumers.welcomed(welcome.features)

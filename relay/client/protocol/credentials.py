@@ -12,8 +12,9 @@ class Credentials:
     """The token state of one client.
 
     Attributes:
-        token: The token for the next hello, or "".
-        fresh: Whether the token was obtained since the last welcome. If so, a rejection is final.
+        token: The token to send in the next handshake, or "".
+        fresh: Whether the token is new and the server has not accepted it yet. If the server rejects such a token, the
+            client does not retry with another one.
     """
 
     def __init__(self, identity: Identity, effects: list[Effect]) -> None:

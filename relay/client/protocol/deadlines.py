@@ -12,7 +12,11 @@ _COMPACT_FROM = 64  # The number of cancelled entries tolerated before compactin
 
 
 class Deadline(msgspec.Struct, order=True):
-    """A scheduled callback that can be cancelled. ``order`` is unique, so comparisons never go beyond it."""
+    """A scheduled callback that can be cancelled.
+
+    Deadlines are sorted by ``at`` and then by ``order``. Since ``order`` is unique, the other fields are never
+    compared.
+    """
 
     at: float
     order: int
@@ -44,7 +48,7 @@ class Deadlines:
         return deadline
 
     def cancelled(self) -> None:
-        """Count a cancellation, and compact the heap if more than about half of it is cancelled."""
+        """Count a cancellation, and compact the heap if more than about half of its entries are cancelled."""
         self._live -= 1
         if len(self._heap) > 2 * self._live + _COMPACT_FROM:
             self._heap = [each for each in self._heap if each.expire is not None]

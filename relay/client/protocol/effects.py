@@ -1,6 +1,8 @@
-"""The actions that the client's core returns for the driver to perform, in order.
+"""The actions (*effects*) that the client's protocol state machine can request.
 
-``waiter``, ``listener`` and ``provider`` are the driver's objects, which the core treats as opaque.
+The state machine, or *core*, does no I/O. It returns these objects, and ``relay.client.driver`` performs them in order.
+The ``waiter``, ``listener`` and ``provider`` fields hold objects that belong to the driver. The core only passes them
+back.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ class Connect(msgspec.Struct, frozen=True):
 
 
 class Chosen(msgspec.Struct, frozen=True):
-    """Use this attempt's transport from now on. A ``Hangup`` follows for each of the others."""
+    """Use this attempt's transport from now on. A ``Hangup`` follows for every other attempt."""
 
     attempt: int
 
@@ -42,14 +44,14 @@ class Hangup(msgspec.Struct, frozen=True):
 
 
 class TokenExpired(msgspec.Struct, frozen=True):
-    """Get a new token for a subscription and pass it to ``InterestRegistry.update``, or leave the subscription."""
+    """Get a new token for a subscription and pass it to ``InterestRegistry.update``. If that fails, unsubscribe."""
 
     listener: Any
     error: RelayError
 
 
 class WantToken(msgspec.Struct, frozen=True):
-    """Get a token from the application, and report ``token`` or ``token_failed``."""
+    """Get a token from the application, and then call the core's ``token`` or ``token_failed`` method."""
 
 
 class Resolve(msgspec.Struct, frozen=True):
@@ -109,7 +111,7 @@ class Revoke(msgspec.Struct, frozen=True):
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """Notify a listener that it has been stopped, although it did not unsubscribe.
+    """Notify a listener that the server or a closing client has ended its subscription, registration or consumer.
 
     ``error`` is None if the client closed normally.
     """
@@ -155,7 +157,11 @@ class Gap(msgspec.Struct, frozen=True):
 
 
 class Notice(msgspec.Struct, frozen=True):
-    """Report a failure that no caller is waiting for, such as an unacknowledged publish or a rebind."""
+    """Report a failure that no caller is waiting for.
+
+    Examples are a rejected publish that was sent with ``ack=False``, and a ``bind`` that fails when it is repeated in a
+    new session.
+    """
 
     name: str
     error: RelayError

@@ -6,7 +6,7 @@ A call goes to the first of these that exists:
 
 2. The matching pattern with the most literal segments.
 
-3. A local route. This handles calls addressed to this user or session, and the server does not know about it.
+3. A local route. It handles calls that are addressed to this user or session, and is not registered with the server.
 
 If nothing matches, the call is rejected with ``no_provider``.
 """
@@ -27,7 +27,10 @@ from relay.wire.names import PatternTable
 
 
 class LocalRoute:
-    """A local handler for the pushes or calls whose names match ``pattern``. ``target`` is opaque to the core."""
+    """A local handler for the pushes or calls whose names match ``pattern``.
+
+    ``target`` is the object that receives them. This module only passes it on.
+    """
 
     __slots__ = ("pattern", "target")
 
@@ -114,7 +117,7 @@ class IncomingCalls:
             self.fail(found[0], Cancelled("the caller cancelled the call"), now)
 
     def push(self, message: Message, now: float) -> None:
-        """Deliver a push to all matching routes, or else to the provider of its name."""
+        """Deliver a push to all matching routes. If there are none, deliver it to the procedure of the same name."""
         listeners = tuple(route.target for route in self._pushes.match(message.name))
         if not listeners:
             provider = self.provider(message.name)

@@ -1,15 +1,20 @@
 """Tracks the client's position in channels with history, and recovers missed events.
 
+Each event in such a channel has a sequence number, its *offset*. The client's *position* is the offset of the last
+event that it received in order. This table shows what the client does in each situation:
+
     offset == position + 1        deliver the event and advance
     offset <= position            drop it as a duplicate
     offset > position + 1         buffer it and fetch the gap with ``history``
-    new session                   exact subscriptions pass ``since``; channels matched by a pattern use ``history``
-    dropped frames, or long idle  check for newer events with ``history``
+    new session                   subscribe again with ``since``; for a wildcard pattern, use ``history`` instead
+    frames dropped, or no events  check for newer events with ``history`` (if idle, every ``position_check_s``)
 
 Fetched events are delivered once, in order, before the buffered ones. A gap cannot be filled if the history was trimmed
 or lost, or access is denied. In that case none of the missed events are delivered. A ``Recovered`` effect reports this,
-and the channel continues from the newest event. Subscriptions with tags or a rate limit skip events by design, so only
-their last position is tracked.
+and the channel continues from the newest event.
+
+A subscription with a tag filter or a rate limit skips events on purpose. Its position is tracked, but a jump in the
+offsets is not treated as a gap.
 """
 
 from __future__ import annotations
@@ -46,7 +51,10 @@ def _is_whole(subscriptions: InterestRegistry[SubscribeOptions], name: str) -> b
 
 
 class Positions:
-    """Delivers one client's events in order and tracks its positions. It is the subscriptions' ``InterestObserver``."""
+    """Delivers one client's events in order, and tracks its position in each channel.
+
+    It implements ``InterestObserver`` so that it can follow and adjust the client's subscribe requests.
+    """
 
     def __init__(
         self,
@@ -292,5 +300,8 @@ class Positions:
 
 
 def _was_empty(cursor: BackfillCursor) -> bool:
-    """Return whether the cursor has the provisional epoch of a channel that had no publications yet."""
+    """Return whether the channel had no publications yet when the cursor's position was recorded.
+
+    Such a channel has a provisional history ID (epoch), which is replaced at its first publication.
+    """
     return cursor.offset == 0 and cursor.epoch.startswith("-")

@@ -7,14 +7,15 @@
     kcp://HOST:PORT?cipher=…&key=…&profile=…&error_correction=…&mtu=…     defaults come from ClientOptions.kcp
     auto://HOST:PORT[?key=…]          udp with a fallback to tcp on the same port; a key applies to both
 
-An address may have fallbacks to the same server, for networks that block the preferred transport. They come from
-``auto`` or from the ``prefer`` argument, and are raced by ``relay.client.protocol.connect_race``. A fallback that
-worked is tried first for ``REMEMBER_S``.
+An address may have fallbacks to the same server, for networks that block the preferred transport. Fallbacks come from
+an ``auto://`` URL or from the ``prefer`` argument of ``connect``. ``relay.client.protocol.connect_race`` tries them
+concurrently. Once a fallback has worked, it is tried first for the next ``REMEMBER_S`` seconds.
 
-A client starts at a random address, which spreads clients over the nodes, and moves to the next immediately after a
-failure. After each full round it waits with exponential backoff and full jitter, so that a restarted node is not hit by
-all clients at once. When an established connection breaks, the same address is tried first, because that node has the
-session. A goodbye may specify an address and a delay.
+A client starts with a random address, which spreads clients over the nodes. After a failure, it immediately tries the
+next address. Once all addresses have failed, it waits with exponential backoff and full jitter, so that the clients of
+a restarted node do not all reconnect at once. When an established connection breaks, the same address is tried first,
+because that node has the session. The server's close frame (goodbye) may specify the address to reconnect to, and a
+delay.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ from relay.wire import kinds, udp_link, udp_packets
 DEFAULT_PORTS = {"tcp": 8000, "tls": 8443, "udp": 8000, "kcp": 8000, "quic": 8443, "ws": 80, "wss": 443}
 SECURE = frozenset({"tls", "wss", "unix", "quic"})
 DATAGRAM_HEARTBEAT_S = 15.0
-"""Many NATs drop a UDP mapping after 30 s of silence, although RFC 4787 requires two minutes."""
+"""The heartbeat interval on datagram transports.
+
+It must be short because many NATs drop a UDP mapping after 30 s of silence, although RFC 4787 requires two minutes.
+"""
 REMEMBER_S = 600.0
 """How long a working fallback is tried first. After that the network may have changed, so the order is reset."""
 FORMS = ("binary", "json")
@@ -61,7 +65,7 @@ class Address(msgspec.Struct, frozen=True):
         key: The fingerprint of the server's key, ``FIRST_USE``, or "" if the secure channel is not used.
         kcp: Overrides for ``KcpSettings``, as name and value pairs.
         others: Fallback addresses of the same server, in order of preference.
-        at: The IP address to use, if the host resolved to several.
+        at: The IP address to use, if the host name resolved to more than one.
     """
 
     scheme: str
@@ -81,7 +85,7 @@ class Address(msgspec.Struct, frozen=True):
 
     @property
     def known_as(self) -> str:
-        """The name under which a key trusted on first use is stored. It is the same for every transport."""
+        """The name under which the server's key is stored for trust on first use. All transports use the same name."""
         return self.path if self.scheme == "unix" else str(self).partition("://")[2]
 
     @property
@@ -149,7 +153,7 @@ def parse(url: str) -> Address:
 
 
 def preferred(addresses: Sequence[Address]) -> Address:
-    """Combine addresses into one with fallbacks, in order of preference. Raises ``ConfigError`` if there are none."""
+    """Return the first address, with the others as its fallbacks. Raises ``ConfigError`` if there are none."""
     ways = [way for address in addresses for way in address.ways]
     if not ways:
         raise ConfigError("no address to connect to")

@@ -1,12 +1,13 @@
 """Matches the client's requests with their responses, and sends messages that expect no response.
 
-A request is stored under its ``seq`` until it gets a response, times out or is abandoned, or its session ends. Its
-*fate* determines what happens if the session cannot be resumed:
+Each request has a sequence number, ``seq``, which the response repeats. A request is pending until it gets a response,
+times out, is abandoned or loses its session. Its ``fate`` determines what happens to it if the session cannot be
+resumed:
 
-    fail    fails with ConnectionClosed and an unknown outcome if it was sent; otherwise moves to the new session
-    again   is sent again, because it is idempotent
-    done    succeeds, because the end of the session had the same effect
-    drop    is discarded, because it sets up session state that its owner will restore
+    fail    If it was sent, it fails with ConnectionClosed and an unknown outcome. If not, the new session sends it.
+    again   It is sent again, because it is idempotent.
+    done    It succeeds, because the end of the session had the same effect as the request.
+    drop    It is discarded, because it sets up session state that the requesting code will restore anyway.
 """
 
 from __future__ import annotations
@@ -154,7 +155,8 @@ class Requests:
     def tell(self, message: Message, now: float, *, bound: bool = False, forced: bool = False) -> UnackedFrame:
         """Send ``message`` without expecting a response. Raises the same errors as :meth:`ask`.
 
-        A ``bound`` message is meaningful only in the current session.
+        If ``bound`` is true, the message is meaningful only in the current session, and is discarded if that session
+        ends.
         """
         if self.closed is not None and not bound:
             raise self.closed
@@ -224,8 +226,8 @@ class Requests:
     def renewed(self, now: float) -> list[Request]:
         """Handle the pending requests when a new session starts, and return those that must be sent again.
 
-        Each request's ``fate``, described in the module docstring, determines what happens to it. The send queue must
-        already have set its unsent frames aside.
+        Each request's ``fate``, described in the module docstring, determines what happens to it. Call
+        ``SendQueue.renew`` before this method.
         """
         again = []
         for request in list(self._table.values()):
@@ -276,7 +278,7 @@ class Requests:
         # Fast path: a header that is certainly valid.
         if message.fields is None and name.isascii() and len(name) <= NAME_BYTES_MAX:
             return UnackedFrame(message, _ADDED_BYTES + HEADER_BYTES + len(name) + len(message.body), bound=bound)
-        # Encode the header now, so that invalid names or fields raise in the caller's own call.
+        # Encode the header now, so that an invalid name or field raises an error in the caller.
         bare = Message(message.kind, message.name, b"", message.codec, message.flags, message.seq, message.fields)
         return UnackedFrame(message, _ADDED_BYTES + len(encode_frame(bare)) + len(message.body), bound=bound)
 

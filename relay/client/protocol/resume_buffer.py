@@ -1,10 +1,11 @@
-"""The resume buffer: a session's unacknowledged frames and its frame counts.
+"""Keeps sent frames until the server acknowledges them, so that they can be resent when a session is resumed.
 
 Frames carry no sequence numbers; both sides count them (``docs/reference/protocol.md`` section 6). The invariants are:
 
 - ``sent`` is the number of session frames written to the transport in this session. The server has acknowledged
   ``sent - len(kept)`` of them, and ``kept`` holds the rest in order.
-- ``received`` is the number of session frames received from the server, including those it reported as skipped.
+- ``received`` is the number of session frames received from the server, including those that the server reported as
+  skipped.
 """
 
 from __future__ import annotations
@@ -26,10 +27,10 @@ class UnackedFrame(msgspec.Struct, eq=False):
     """An outgoing session frame.
 
     Attributes:
-        bound: Whether it is meaningful only in the current session, like a reply, cancel or subscribe.
+        bound: Whether it is meaningful only in the current session, as a reply or a subscribe request is.
         sent: Whether it has been written to a transport at least once.
         dropped: Whether it has been withdrawn and must not be sent.
-        until: When a frame that expects no response becomes stale.
+        until: The time after which it is no longer worth sending. This applies only if it expects no response.
     """
 
     message: Message
@@ -50,7 +51,10 @@ def _value_bytes(value: Any) -> int:
 
 
 def size_of(message: Message) -> int:
-    """Estimate the size of a frame. It only bounds memory and paces acknowledgements, so it need not be exact."""
+    """Estimate the size of a frame.
+
+    The result need not be exact. It is used only to limit memory use and to decide when to send acknowledgements.
+    """
     size = _FRAME_BYTES + len(message.name) + len(message.body)
     if message.fields:
         for value in message.fields.values():

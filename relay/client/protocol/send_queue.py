@@ -3,8 +3,9 @@
     offer ──▶ queue ──▶ transmit ──▶ transport
                            └──▶ resume buffer (until acknowledged; resent after a resume)
 
-A frame is transmitted synchronously if nothing is queued ahead of it. The resume buffer acts as the send window: once
-it holds ``unacked_bytes_max``, further frames wait, so nothing needed for a resume is discarded. Stale messages
+A frame is transmitted synchronously if nothing is queued ahead of it. It then stays in the resume buffer until the
+server acknowledges it, in case it must be resent after a reconnect. The resume buffer acts as the send window: once it
+holds ``unacked_bytes_max`` bytes, further frames wait in the queue. Expired and superseded messages
 (``relay.client.protocol.stale_messages``) are dropped from both the queue and the buffer.
 """
 
@@ -39,7 +40,8 @@ class SendQueue:
         self.apart = 0
         """The flags that make the transport send a message out of band.
 
-        Such a message may be lost. It is neither counted nor kept in the resume buffer.
+        Such a message may be lost. It is not included in the session's frame count, and is not kept in the resume
+        buffer.
         """
         self.blocked = False
         self.queued_frames = 0
@@ -127,7 +129,9 @@ class SendQueue:
         self.blocked = False
 
     def resume(self, received: int, now: float) -> None:
-        """Resume the session: resend the frames after the server's ``received`` count, then the queue.
+        """Resume the session. The server has received the first ``received`` frames.
+
+        The remaining frames in the resume buffer are resent, followed by the queued frames.
 
         Raises ``RemoteProtocolError`` if the count is impossible.
         """

@@ -1,7 +1,7 @@
 """Restores the client's bound user and last will in each new session.
 
-The bound user is the one that the session acts as. The last will is a message that the server publishes if the client
-disappears.
+The bound user is the user that the session acts as after a ``bind`` request. The last will is a message that the server
+publishes if the client disappears.
 """
 
 from __future__ import annotations

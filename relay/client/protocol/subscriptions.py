@@ -1,14 +1,15 @@
 """Keeps the server's view of a client's subscriptions and registrations in sync, across sessions.
 
-Local listeners of the same name share one entry and one subscription on the server. An entry has:
+A *listener* is a local object that receives the messages for a name or pattern. All listeners for the same name share
+one *entry*, which corresponds to one subscription on the server. An entry has these fields:
 
     wanted   the listeners and their options, which are merged into the desired state
     asked    the options of the pending request, if any
     known    the options that the server has confirmed in this session, or None
 
-Each entry sends one request at a time until ``known`` matches ``wanted``. In a new session, ``known`` is reset and the
-entry subscribes again. Listeners notice this only if the server rejects the request. The request is retried while the
-node is temporarily unavailable.
+Whenever ``known`` differs from ``wanted``, the entry sends a request to the server. It has at most one request pending.
+In a new session, ``known`` is reset, so the entry subscribes again. That request is retried for as long as the node is
+temporarily unavailable. The listeners are ended only if the server rejects it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from relay.wire.names import GROUP_PREFIX, PatternTable
 
 Options = TypeVar("Options", handshake.SubscribeOptions, handshake.RegisterOptions)
 AGAIN_S: Final = 0.25
-"""The retry delay for resubscribing. A cluster elects a leader in less time than this."""
+"""The delay before trying again to resubscribe. It is long enough for a cluster to elect a new leader."""
 
 
 class _Wanted(msgspec.Struct, Generic[Options], eq=False):
@@ -93,7 +94,10 @@ class InterestObserver(Protocol[Options]):
     """Observes an ``InterestRegistry`` and can adjust the requests that it sends."""
 
     def asking(self, name: str, options: Options, first: bool) -> Options:
-        """Return the options to send for the merged ``options``. ``first`` is true for a session's first request."""
+        """Return the options to send to the server, given the listeners' merged ``options``.
+
+        ``first`` is true if the server has not yet confirmed ``name`` in this session.
+        """
 
     def confirmed(self, name: str, sent: Options, reply: Message, now: float) -> None:
         """Called when the server has confirmed the options ``sent``."""
@@ -105,11 +109,11 @@ class InterestObserver(Protocol[Options]):
 class InterestRegistry(Generic[Options]):
     """Holds either all subscriptions or all registrations of one client.
 
-    The server's first response is reported to the listener itself, with a ``Resolve`` or ``Reject`` effect. Later the
-    listener gets at most one ``Ended``.
+    The server's first response is reported to the listener itself, with a ``Resolve`` or ``Reject`` effect. After that,
+    the listener gets at most one ``Ended`` effect.
 
-    ``follower`` is a function that returns the ``InterestObserver``, or None. It is not called before the first
-    listener joins.
+    ``follower`` is a function that returns the ``InterestObserver``, or None. That function is not called until the
+    first listener joins.
     """
 
     def __init__(
@@ -188,7 +192,10 @@ class InterestRegistry(Generic[Options]):
         self._sync(entry, now)
 
     def update(self, name: str, listener: Any, options: Options, now: float) -> None:
-        """Replace a listener's options, such as its token. The listener gets ``Renewed`` or ``Ended``."""
+        """Replace a listener's options, such as its token.
+
+        The listener gets a ``Renewed`` effect if the server accepts the options, and an ``Ended`` effect otherwise.
+        """
         entry = self._entries.get(name)
         if entry is not None and listener in entry.wanted:
             # Move it to the end, because the most recent token is the one that is sent.
@@ -235,7 +242,7 @@ class InterestRegistry(Generic[Options]):
             self._sync(entry, now)
 
     def release_all(self, now: float) -> None:
-        """Release all entries on the server without waiting. The listeners remain until :meth:`close`."""
+        """Ask the server to remove all entries, without waiting for it. The listeners remain until :meth:`close`."""
         for entry in self._entries.values():
             if entry.known is not None:
                 entry.known = None

@@ -17,7 +17,10 @@ LINGER_S = 2.0
 
 
 class TransportAdapter:
-    """Frames the data of one connection and reports its events to the core. Events after ``drop`` are ignored."""
+    """Encodes and decodes the messages of one connection, and reports its events to the protocol state machine.
+
+    Events that occur after ``drop`` has been called are ignored.
+    """
 
     def __init__(self, driver: Driver, attempt: int, framing: Framing) -> None:
         self.framing = framing

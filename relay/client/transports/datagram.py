@@ -47,8 +47,8 @@ def in_turn(places: Iterable[str]) -> list[str]:
 class DatagramOpening:
     """A cancellable handle for a datagram connection attempt.
 
-    Cancelling ``task`` would not be enough to stop the attempt: the task only creates the socket, and finishes long
-    before the server responds.
+    ``task`` only creates the socket, and finishes long before the server responds. Cancelling it would therefore not be
+    enough to stop the attempt.
     """
 
     def __init__(self) -> None:

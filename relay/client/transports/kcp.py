@@ -69,7 +69,10 @@ class KcpConnection:
     # --- called by the runtime --------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Report the transport as open. KCP has no handshake, so the server first responds to the client's data."""
+        """Report the transport as open.
+
+        KCP has no handshake, so the server sends nothing until it has received data from the client.
+        """
         self._adapter.opened(self, reached=False)
 
     def datagram(self, datagram: bytes) -> None:
@@ -90,7 +93,10 @@ class KcpConnection:
             self._flushing = self._runtime.call_at(self._runtime.now(), self._flush)
 
     def refused(self, reason: str) -> None:
-        """Handle an ICMP error. It may be forged, so it closes the connection only before the server has responded."""
+        """Handle an ICMP error.
+
+        Such an error can be forged, so it closes the connection only if the server has not responded yet.
+        """
         if not self._reached:
             self._end(reason)
         else:

@@ -6,7 +6,8 @@
 If this process has a session ticket for the server, the hello is sent in the first datagram (0-RTT) and no certificates
 are exchanged. Each ticket is used once.
 
-QUIC's pacer needs a fine clock, so this does not use the event loop's, which may be cached and rounded to milliseconds.
+QUIC's pacer needs a high-resolution clock. This module does not use the event loop's clock, whose value may be cached
+and rounded to milliseconds.
 """
 
 from __future__ import annotations
@@ -36,10 +37,13 @@ QUEUE_BYTES_MAX: Final = 1_048_576
 """The amount of unacknowledged data at which sending pauses."""
 STREAMS_MAX: Final = 64
 STREAM_BYTES_MAX: Final = 1_048_576
-"""The limits on the number and size of messages that the server sends on separate streams."""
+"""The maximum size of a message that the server sends on a stream of its own. ``STREAMS_MAX`` limits their number."""
 DATAGRAM_FRAME_BYTES_MAX: Final = 65_535
 HELD_MAX: Final = 1024
-"""The limit on out-of-band messages buffered while a lost welcome is being retransmitted."""
+"""The maximum number of out-of-band messages to buffer until the server's handshake response (welcome) arrives.
+
+These messages bypass the session's stream, so they can arrive first if the welcome is lost and retransmitted.
+"""
 TICKETS_MAX: Final = 256
 TICKETS_EACH_MAX: Final = 4
 TIMER_S_MIN: Final = 0.0005
@@ -96,8 +100,9 @@ def configuration_of(files: TlsFiles, host: str) -> QuicConfiguration:
 
 
 class QuicConnection:
-    """A ``DatagramConnection`` over QUIC. ``send`` transmits datagrams, and ``shut`` is called once to close the
-    socket.
+    """A ``DatagramConnection`` over QUIC.
+
+    ``send`` transmits datagrams, and ``shut`` is called once to close the socket.
 
     After the handshake, ``resumed`` and ``early`` say whether it used a session ticket and 0-RTT data.
     """
@@ -166,7 +171,10 @@ class QuicConnection:
             self._arm()
 
     def refused(self, reason: str) -> None:
-        """Handle an ICMP error. It may be forged, so it closes the connection only before the server has responded."""
+        """Handle an ICMP error.
+
+        Such an error can be forged, so it closes the connection only if the server has not responded yet.
+        """
         if not self.link.connection.begun:
             self._end(reason)
         else:

@@ -1,6 +1,7 @@
 """The client's framing for the secure channel (``docs/integrations/secure-channel.md``).
 
-It wraps another framing and encrypts that framing's output.
+A *framing* is an object that converts between messages and the bytes of one connection. This one wraps another framing
+and encrypts its output.
 
     send preface and hello ─▶ receive response, send finish, ``ready`` ─▶ encrypted records
 """

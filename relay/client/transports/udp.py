@@ -2,7 +2,7 @@
 
     hello ─▶ retry ─▶ hello with cookie ─▶ accept ─▶ finish (secure channel only) ─▶ open
 
-Frames are exchanged with the ``TransportAdapter`` with length prefixes, as on a stream.
+Frames that pass between this transport and the ``TransportAdapter`` have a length prefix, as they would on a stream.
 """
 
 from __future__ import annotations
@@ -102,7 +102,10 @@ class UdpConnection:
             self._end(str(error))
 
     def refused(self, reason: str) -> None:
-        """Handle an ICMP error. It may be forged, so it closes the connection only before the server has responded."""
+        """Handle an ICMP error.
+
+        Such an error can be forged, so it closes the connection only if the server has not responded yet.
+        """
         if not self._established:
             self._end(reason)
         else:

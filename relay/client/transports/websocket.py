@@ -1,8 +1,8 @@
 """The client's WebSocket framing, and the choice of framing for an address. It does no I/O.
 
-Every framing serves one connection and has the same interface. ``opening`` is sent first, ``receive`` accepts arbitrary
-chunks, and messages may be encoded once ``ready`` is true. ``output`` holds control data to send, such as WebSocket
-pongs and close frames.
+A *framing* is an object that converts between messages and the bytes of one connection. All framings have the same
+interface. ``opening`` holds the bytes to send first. ``receive`` accepts incoming data in chunks of any size. Messages
+may be encoded once ``ready`` is true. ``output`` holds control data to send, such as WebSocket pongs and close frames.
 
 The handshake follows RFC 6455 section 4.1: a GET request, and a 101 response with the requested subprotocol.
 """

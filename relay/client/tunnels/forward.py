@@ -29,7 +29,10 @@ if TYPE_CHECKING:
     from relay.wire.signaling import CallInvite
 
 PUSH: Final = "tunnel"
-"""The name of the pushes that carry multiplexer data, and the key of the service name in ``info``."""
+"""The name of the one-way messages that carry the multiplexer's data.
+
+It is also the key under which the service name is stored in an invitation's ``info``.
+"""
 ENVELOPE_BYTES: Final = 64
 
 
@@ -112,7 +115,8 @@ class Forwards:
 
     Args:
         on_visit: Called with the service name and an ``AccessRecord`` for each connection or failure.
-        on_path: Called when the path of a forwarded port changes, with its ``Forward`` and ``node`` or ``direct``.
+        on_path: Called when the network path of a forwarded port changes. The arguments are the port's ``Forward`` and
+            the new path, which is ``node`` or ``direct``.
     """
 
     def __init__(

@@ -56,7 +56,11 @@ class LocalConnection(asyncio.Protocol):
                 self._transport.write_eof()
 
     def closed(self, why: str) -> None:
-        """Close the local socket. After an error it is reset, so that truncated data is not mistaken for complete."""
+        """Close the local socket.
+
+        After an error, the connection is reset so that its peer does not mistake truncated data for a complete
+        transfer.
+        """
         transport, self._transport = self._transport, None
         if transport is None or transport.is_closing():
             return

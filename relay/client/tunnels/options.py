@@ -62,7 +62,8 @@ def target_of(text: str | int) -> Target:
 def hosts_of(text: str | int) -> tuple[str, ...]:
     """Return the hosts at which to look for the target ``text``, in order.
 
-    A bare port means this machine, where a service that listens on ``localhost`` may have either loopback address.
+    A port without a host refers to this machine. Both loopback addresses are returned in that case, because a service
+    that listens on ``localhost`` may use either IPv4 or IPv6.
     """
     return (LOOPBACK, LOOPBACK_6) if str(text).strip().lstrip(":").isdecimal() else (target_of(text).host,)
 
@@ -120,7 +121,10 @@ class Forward(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class TunnelsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The contents of a tunnels file. ``allow`` lists the local addresses that the node's operators may tunnel to."""
+    """The contents of a tunnels file.
+
+    ``allow`` lists the local addresses to which the node's operators may open tunnels.
+    """
 
     expose: tuple[Exposure, ...] = ()
     forward: tuple[Forward, ...] = ()

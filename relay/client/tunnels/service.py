@@ -138,8 +138,8 @@ class LocalService:
 class _Requests:
     """Extracts access records from the HTTP traffic of one connection. They are only used for display.
 
-    The node's proxy does not pipeline requests and sends headers in one piece, so it is enough to inspect the first
-    chunk after each change of direction.
+    The node's proxy never pipelines requests, and it sends all headers in one chunk. Requests and responses therefore
+    alternate, and it is enough to inspect the first chunk of each.
     """
 
     def __init__(self, seen: Callable[[AccessRecord], object], visitor: str) -> None:

@@ -1,8 +1,8 @@
 """Keeps a client's tunnels open across lost connections and node restarts.
 
 One task (``_keep``) repeatedly reconciles the actual state with the desired one. A lost connection is replaced without
-affecting streams. If the client reconnects to a node that does not know it, all tunnels are reopened there with the
-same names and ports. Streams to the previous node continue until they end.
+affecting streams. If the client reconnects to a node that has no record of its tunnels, all tunnels are reopened there
+with the same names and ports. Streams to the previous node continue until they end.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Tunnel:
         self.healthy = self.told_healthy = True
         self.flows: UdpFlows | None = None
         self.carrier: ClientMuxSession | None = None
-        """The mux session on which the tunnel is open."""
+        """The multiplexed connection (``ClientMuxSession``) on which the tunnel is open."""
         self.error: RelayError | None = None
         self.opened = asyncio.Event()
         self.closed = asyncio.Event()
@@ -95,7 +95,7 @@ class Tunnels:
         self._mux_session: ClientMuxSession | None = None
         self._former: list[ClientMuxSession] = []
         self._leased_in: object = None
-        """The session ID and node that own the current mux session."""
+        """The session ID and the node for which the current multiplexed connection was set up."""
         self._tasks = Tasks()
         self._stepping = asyncio.Lock()
         self._stops: list[Callable[[], object]] = []

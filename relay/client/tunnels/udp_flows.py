@@ -36,8 +36,8 @@ async def place_of(host: str, port: int) -> Place:
 class _Socket:
     """A connected UDP socket.
 
-    asyncio's datagram transport is unsuitable: it opens one loop iteration later, buffers without limit and drops empty
-    datagrams.
+    asyncio's datagram transport is unsuitable for three reasons. It is not ready until the next loop iteration, it
+    buffers without limit, and it drops empty datagrams.
     """
 
     def __init__(self, place: Place, received: Callable[[bytes], None]) -> None:
