@@ -109,10 +109,10 @@ def _covered(path: str, address: str, mine: Place, places: dict[Place, int]) -> 
     A ``tcp6`` listener on all interfaces also binds the IPv4 addresses.
     """
     kind, port, interface = mine
-    if {kind, *(each[0] for each in places)} >= {"tcp", "tcp6"} and not _both_versions():
-        return
     for (other, its_port, its_interface), index in places.items():
         if its_port != port or "udp" in (kind, other) or (other, its_interface) == (kind, interface):
+            continue
+        if kind != other and not _both_versions():
             continue
         if (other == "tcp6" and not its_interface) or (kind == "tcp6" and not interface):
             yield (

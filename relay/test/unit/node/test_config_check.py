@@ -15,6 +15,7 @@ from relay.config.queues import PushRule, QueueRule
 from relay.config.redis import Redis
 from relay.config.webhooks import Webhook
 from relay.errors import ConfigError
+from relay.node.checks import listeners
 from relay.node.checks.config import check, problems
 from relay.node.endpoints import endpoint
 
@@ -309,6 +310,13 @@ class OtherTests(SynchronousTestCase):
         self.assertEqual(problems(Config(redis=Redis(), channels=kept)), [])
         (found_one,) = problems(Config(channels=kept))
         self.assertIn("needs the section redis", found_one)
+
+    def test_port_conflict_is_found_without_dual_stack(self):
+        self.patch(listeners, "_both_versions", lambda: False)
+        addresses = ("tcp6:8000", "tcp:8000", "tcp:8000:interface=127.0.0.1")
+        config = Config(listeners=tuple(Listener(address=each, protocols=("relay",)) for each in addresses))
+        (problem,) = problems(config)
+        self.assertIn("listeners[1] conflict: one of them binds all interfaces", problem)
 
     def test_conflicting_bounds_name_both_settings(self):
         """Where one number bounds another, both are named."""
