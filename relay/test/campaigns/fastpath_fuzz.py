@@ -1,7 +1,7 @@
 """Fuzzes the C fast path by sending valid and mutated frames to ``Twins`` while the nodes' state keeps changing.
 
-    python -m relay.test.campaigns.fastpath_fuzz [--walks 200] [--seed 0]
-        both nodes must agree after every read
+    python -m relay.test.campaigns.fastpath_fuzz [--walks 200] [--seed 0] [--part NAME]
+        both nodes must agree after every read; the parts are one node, a cluster, MQTT and TLS records
     python -m relay.test.campaigns.fastpath_fuzz --mutated 10000000
         one node, for use with AddressSanitizer (``bin/sanitized``)
 """
@@ -13,16 +13,26 @@ import bisect
 import itertools
 import random
 import time
+from collections.abc import Callable
 
 import msgspec
 from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogBeginner
 
+from relay.cluster.routing import codec
 from relay.config import Config, Limits, Slow, Timing
 from relay.config.auth import Permit
 from relay.core.fastpath import extension
+from relay.core.hub import Hub
+from relay.core.observers import MessageObserver
+from relay.core.sessions.session import Session
+from relay.errors import RemoteProtocolError
+from relay.test.campaigns import fastpath_fuzz_mqtt, fastpath_fuzz_tls
+from relay.test.support.models.fastpath_links import Linked
 from relay.test.support.models.fastpath_twins import ANYTHING, FORMS, Client, Side, Twins
-from relay.wire import kinds
+from relay.wire import internode, kinds
+from relay.wire.internode import Target
 from relay.wire.message import Message
+from relay.wire.senders import sender_of
 
 USERS = ("ann", "bob", "doomed", "")
 CHANNELS = (*("room", "hall.a", "quiet") * 5, "stamped", "last", "lossy", "kept", "safe", "safe", "$sys", "a..b")
@@ -55,15 +65,52 @@ def configuration(rng: random.Random) -> Config:
     )  # fmt: skip
 
 
+class Marker:
+    """A plugin that changes the bodies of the messages with one name, so that a skipped hook shows in the output."""
+
+    def __init__(self, name: str) -> None:
+        self.name = f"marker-{name}"
+        self.message_names = [name]
+
+    def before_message(self, session: Session, message: Message) -> Message:
+        return msgspec.structs.replace(message, body=b"7")
+
+
+class Sampler(MessageObserver):
+    """Records the body of every fifth publication, push or call."""
+
+    def __init__(self, hub: Hub) -> None:
+        self.hub = hub
+        self.sampled: list[bytes] = []
+        hub.sample_gap = 5
+        hub.observers.add(self)
+
+    def selects(self, kind: int, name: str) -> bool:
+        return False
+
+    def accepted(self, session: Session, message: Message) -> None:
+        gap = self.hub.sample_gap
+        if gap is not None and message.kind in (kinds.PUBLISH, kinds.PUSH, kinds.PULL):
+            if gap == 1:
+                self.sampled.append(message.body)
+            self.hub.sample_gap = gap - 1 or 5
+
+
 class Walk:
-    """``sent``: frames so far."""
+    """A random sequence of reads and changes, applied to both nodes."""
 
     def __init__(self, seed: int, alone: bool = False) -> None:
         rng = self.rng = random.Random(seed)
         self.twins = Twins(configuration(rng), alone)
-        self.sent = 0
         self.seq = 0
+        self.unhooked = ["room", "kept", "safe", "add", "far.*", "m"]
+        self.prepare()
         self.clients = [self.arrive() for _ in range(CLIENTS)]
+
+    def prepare(self) -> None:
+        """Set up the nodes before the first client connects."""
+        if self.rng.random() < 0.3:
+            self.twins.both(lambda side: Sampler(side.core.hub))
 
     def arrive(self, was: Client | None = None) -> Client:
         """A client that is a member here and there, and may provide something."""
@@ -86,11 +133,13 @@ class Walk:
         if transport.ended or transport.gone:
             self.twins.both(lambda side: side.transports[client.number].lose())
             self.clients[place] = self.arrive(client)
+        elif rng.random() < 0.005 and self.unhooked:
+            name = self.unhooked.pop(rng.randrange(len(self.unhooked)))
+            self.twins.both(lambda side: side.core.hooks.add(Marker(name)))
         elif rng.random() < 0.15:
             self.change(client)
         else:
             messages = [each for _ in range(rng.randint(1, 3)) for each in self.streak(client)]
-            self.sent += len(messages)
             client.feed(b"".join(self.written(client, each) for each in messages), rng.choice((0, 0, 0, 0, 97, 700)))
         self.twins.agree()
 
@@ -122,11 +171,17 @@ class Walk:
             return [Message(rng.choice((kinds.PING, kinds.PONG)), fields={kinds.RECEIVED: client.received})]
         if what < 0.37:
             return [self.interest()]
-        if what < 0.65:
-            name = rng.choice(PROCEDURES) if what < 0.55 else "own." + rng.choice(HANDLERS)
+        return self.requests()
+
+    def requests(self) -> list[Message]:
+        """Return some calls, pushes or publications with the same name."""
+        rng = self.rng
+        what = rng.random()
+        if what < 0.45:
+            name = rng.choice(PROCEDURES) if what < 0.3 else "own." + rng.choice(HANDLERS)
             deadline_ms = rng.choice((None, None, 0, 120, 30_000, 2**60))
             first = Message(kinds.PULL, name, fields=None if deadline_ms is None else {kinds.DEADLINE_MS: deadline_ms})
-        elif what < 0.8:
+        elif what < 0.68:
             first = Message(kinds.PUSH, rng.choice(("m", "n", "")), fields={kinds.USER: rng.choice((*USERS, "eve"))})
         else:
             first = Message(kinds.PUBLISH, rng.choice(CHANNELS))
@@ -191,6 +246,78 @@ class Walk:
         )))  # fmt: skip
 
 
+class ClusterWalk(Walk):
+    """A walk on one of three nodes. The other nodes' clients take part, and links fail and carry corrupted records."""
+
+    def prepare(self) -> None:
+        super().prepare()
+        self.nodes = {side: Linked(side, side is self.twins.sides[0]) for side in self.twins.sides}
+        self.guests = {
+            side: [each.eve, each.cluster.guest(2, "bob"), each.cluster.guest(3, "eve")]
+            for side, each in self.nodes.items()
+        }
+        self.asked: list[list[int]] = [[], [], []]
+        """The seq of each call that a guest has not answered yet."""
+
+    def step(self) -> None:
+        choice = self.rng.random()
+        if choice < 0.5:
+            super().step()
+        elif choice < 0.94:
+            self.guest_sends()
+        elif choice < 0.97:
+            self.corrupted_record()
+        else:
+            node = self.rng.choice((2, 3))
+            for each in self.nodes.values():
+                each.cluster.part(node)
+            self.twins.both(lambda side: self.nodes[side].cluster.join(node))
+        self.twins.agree()
+        received = [[each.take() for each in guests] for guests in self.guests.values()]
+        assert received[0] == received[-1], "the other nodes' clients received different messages"
+        for asked, messages in zip(self.asked, received[0], strict=True):
+            asked += [each.seq for each in messages if each.kind == kinds.PULL]
+        states = [each.state() for each in self.nodes.values()]
+        assert states[0] == states[-1], f"the links differ: {states[0]!r:.2000} and {states[-1]!r:.2000}"
+
+    def guest_sends(self) -> None:
+        """Have a client of another node send frames."""
+        rng = self.rng
+        number = rng.randrange(len(self.asked))
+        messages = [self.varied(Message(kinds.REPLY, seq=seq)) for seq in self.asked[number]]
+        self.asked[number].clear()
+        messages += [self.interest()] if rng.random() < 0.3 else self.requests()
+        for side, guests in self.guests.items():
+            with side.running():
+                for each in messages:
+                    fields = None if each.fields is None else dict(each.fields)
+                    guests[number].connection.receive(msgspec.structs.replace(each, fields=fields))
+
+    def corrupted_record(self) -> None:
+        """Deliver a record with one changed byte, between two valid ones."""
+        rng = self.rng
+        op, kind, name, target = rng.choice((
+            (codec.EVENT, kinds.EVENT, "room", None), (codec.REPLY, kinds.REPLY, "", None),
+            (codec.TARGETED, kinds.PUSH, "m", Target(internode.USER, "ann")),
+            (codec.PULL, kinds.PULL, "add", Target(internode.PROCEDURE, "add", deadline_ms=100)),
+        ))  # fmt: skip
+        fields = rng.choice((None, {kinds.METADATA: {"a": "b"}}))
+        message = Message(kind, name, b"1", fields=fields, sender=sender_of("default", "eve", "s2-1", ""))
+        packed = b"" if target is None else codec.encode(target)
+        numbers = rng.sample(range(1 << 20, 1 << 30), 3)
+        records = [codec.message_record(b"default", message, packed, each, op) for each in numbers]
+        at = rng.choice([each for each in range(len(records[1])) if each != 4])  # byte 4 is the op
+        records[1] = records[1][:at] + bytes((records[1][at] ^ rng.randrange(1, 256),)) + records[1][at + 1 :]
+        failures = []
+        for side, linked in self.nodes.items():
+            with side.running():
+                try:
+                    linked.exchange.peers.received(2, codec.frame_of(records))
+                except RemoteProtocolError as error:
+                    failures.append(str(error))
+        assert failures in ([], failures[:1] * len(self.nodes)), f"only one node rejected a record: {failures}"
+
+
 def mutate(seed: int, reads: int = 10_000) -> int:
     """Give the lane of a node that is at work reads of frames that each have a byte changed, some cut short, too; how
     many it has looked at. What it leaves to the decoder is passed over, which would end the connection."""
@@ -233,12 +360,19 @@ def _changed(client: Client, message: Message, rng: random.Random) -> bytes:
     return bytes(frame[: (chance >> 16) % len(frame) + 1] if chance >> 26 == 0 else frame)
 
 
-def agree(seed: int) -> int:
-    """One walk; how many frames were sent."""
-    walk = Walk(seed)
+def agree(walk: Walk) -> None:
+    """Run one walk."""
     for _ in range(200):
         walk.step()
-    return walk.sent
+
+
+PARTS: dict[str, Callable[[int], None]] = {
+    "node": lambda seed: agree(Walk(seed)),
+    "cluster": lambda seed: agree(ClusterWalk(seed)),
+    "mqtt": fastpath_fuzz_mqtt.agree,
+    "tls": fastpath_fuzz_tls.agree,
+}
+"""Each function runs one walk with the given seed."""
 
 
 def main() -> None:
@@ -246,6 +380,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--walks", type=int, default=200)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--part", choices=PARTS, help="run only this part")
     parser.add_argument("--mutated", type=int, default=0, help="so many frames with changed bytes, to one node")
     asked = parser.parse_args()
     if extension.prepare is None:
@@ -256,12 +391,17 @@ def main() -> None:
     frames, seed = 0, asked.seed
     while frames < asked.mutated if asked.mutated else seed < asked.seed + asked.walks:
         try:
-            frames += mutate(seed) if asked.mutated else agree(seed)
+            if asked.mutated:
+                frames += mutate(seed)
+            else:
+                for part in [asked.part] if asked.part else PARTS:
+                    PARTS[part](seed)
             assert not failures, formatEvent(failures[0]) + failures[0]["log_failure"].getTraceback()
         except AssertionError as error:
             raise SystemExit(f"FAILED with --seed {seed}: {error}") from error
         seed += 1
-    print(f"passed: {frames} frames with {seed - asked.seed} seeds, {time.process_time():.0f} s of processor time")
+    counted = f"{frames} frames with " if asked.mutated else ""
+    print(f"passed: {counted}{seed - asked.seed} seeds, {time.process_time():.0f} s of processor time")
 
 
 if __name__ == "__main__":

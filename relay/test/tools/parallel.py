@@ -49,8 +49,8 @@ as one failure.
 CHECKS = {"mypy": ["mypy"], "ruff": ["ruff", "check", "."]}
 EXTENSION_TESTS = [
     "test_speedups", "test_fastpath", "test_fastpath_batches", "test_fastpath_json", "test_fastpath_links",
-    "test_fastpath_remote_calls",
-    "test_fastpath_mqtt",
+    "test_fastpath_remote_calls", "test_fastpath_mqtt", "test_fastpath_inspection", "test_fastpath_fuzz",
+    "test_tls_records",
     "test_binary_codec", "test_stream", "test_websocket", "test_websocket_machine", "test_reactor_joined",
 ]  # fmt: skip
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

@@ -9,10 +9,9 @@ from relay.admin.dispatcher import Caller
 from relay.admin.monitoring.message_trace import MessageTracer, TraceSubscriber
 from relay.admin.schema.traces import Follow
 from relay.config.api import Api
-from relay.core.observers import MessageObserver
 from relay.node.plugins import _check
+from relay.test.campaigns.fastpath_fuzz import Sampler
 from relay.test.unit.core.test_fastpath import ALL, PUBLISH, PUSH, LaneCase
-from relay.wire import kinds
 
 
 class Censor:
@@ -76,25 +75,6 @@ class LiveTraceTests(LaneCase):
                          [["delivered"], ["answered"]])
         tracer.remove_subscriber(room)
         self.assertEqual(self.long_ways(), {"pull"})
-
-
-class Sampler(MessageObserver):
-    """Records every fifth message."""
-
-    def __init__(self, hub):
-        self.hub = hub
-        self.sampled = []
-        hub.sample_gap = 5
-        hub.observers.add(self)
-
-    def selects(self, kind, name):
-        return False
-
-    def accepted(self, session, message):
-        if message.kind != kinds.REPLY:
-            if self.hub.sample_gap == 1:
-                self.sampled.append(message.body)
-            self.hub.sample_gap = self.hub.sample_gap - 1 or 5
 
 
 class SamplingTests(LaneCase):

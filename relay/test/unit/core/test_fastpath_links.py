@@ -17,11 +17,11 @@ from relay.cluster.routing import codec
 from relay.cluster.routing.codec import encode, frame_of, message_record, plain_record
 from relay.cluster.routing.fastpath import DecodeCache
 from relay.config import Config, Timing
-from relay.core.fastpath import extension, route_cache
+from relay.core.fastpath import extension
 from relay.core.observers import MessageObserver
 from relay.errors import RemoteProtocolError
 from relay.test.campaigns.fastpath_fuzz import NARROW
-from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.models.fastpath_links import Linked
 from relay.test.support.models.fastpath_twins import Side, Twins
 from relay.test.unit.core.test_fastpath import PUBLISH, PUSH, LaneCase, asking, session_of
 from relay.wire import internode, kinds
@@ -37,44 +37,6 @@ BOB = Target(internode.USER, "bob")
 def record(target: Target = BOB, number: int = 0, realm: bytes = b"default", **changes: Any) -> bytes:
     """A push of Eve, as her node writes it."""
     return message_record(realm, msgspec.structs.replace(TOLD, **changes), encode(target), number)
-
-
-class Linked:
-    """A side as node 1 of three; Eve is on node 2. ``left``: its frames on links; ``told``: how many messages of other
-    nodes went the long way."""
-
-    def __init__(self, side: Side, lane: bool) -> None:
-        with mock.patch.object(route_cache, "COMPILED", lane):
-            self.cluster = MessageCluster(3, made=[side.core], queue_bytes_max=4000)
-        self.exchange = self.cluster.messages[1]
-        self.eve = self.cluster.guest(2, "eve")
-        self.left: list[tuple[int, bytes]] = []
-        self.told = 0
-        transport = self.cluster.transports[1]
-        send = transport.send
-
-        def sent(node: int, lane: int, frame: bytes) -> bool:
-            self.left.append((node, frame))
-            return send(node, lane, frame)
-
-        def counted(handle: Callable[..., object], *args: object) -> object:
-            self.told += 1
-            return handle(*args)
-
-        vars(transport)["send"] = sent
-        table = self.exchange.arrivals._table
-        for op in (codec.EVENT, codec.TARGETED, codec.PULL, codec.REPLY):
-            table[op] = partial(counted, table[op])
-
-    def state(self) -> object:
-        """What has left since this was asked last, and the counters."""
-        left, self.left = self.left, []
-        delivery, calls = self.exchange.delivery, self.exchange.delivery.calls
-        return (
-            left, self.exchange.arrivals.failed, dict(delivery.providers.in_flight), len(delivery.queries),
-            [(number, each.node, each.load) for number, each in calls._outgoing.items()],
-            [(each.sent, each.dropped, list(calls.link_to(each).incoming)) for each in self.exchange.peers.all],
-        )  # fmt: skip
 
 
 class LinksCase(LaneCase):

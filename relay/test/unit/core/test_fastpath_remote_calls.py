@@ -14,9 +14,8 @@ from relay.cluster.routing import codec
 from relay.cluster.routing.codec import encode, message_record
 from relay.config import Config, Limits
 from relay.core.rpc.remote_calls import CANCEL_S
-from relay.test.campaigns.fastpath_fuzz import NARROW
+from relay.test.campaigns.fastpath_fuzz import NARROW, Sampler
 from relay.test.unit.core.test_fastpath import asking, session_of
-from relay.test.unit.core.test_fastpath_inspection import Sampler
 from relay.test.unit.core.test_fastpath_links import TOLD, LinksCase
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
