@@ -145,7 +145,9 @@ class ScopedHook(PluginHook):
 
     def __call__(self, *args: Any) -> Result | Deferred[Result]:
         message = args[1]
-        return super().__call__(*args) if self.selects(message.kind, message.name) else None
+        # A call or push with a procedure field is routed by that field, so either name selects it.
+        names = {message.name, message.get(kinds.PROCEDURE, message.name)}
+        return super().__call__(*args) if any(self.selects(message.kind, each) for each in names) else None
 
 
 class Hooks:

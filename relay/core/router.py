@@ -172,6 +172,8 @@ class Router:
         if before is None:
             self._route_approved(session, message)
             return
+        if message.kind == kinds.PULL:
+            self.procedures.name_chunk(session, message)
         try:
             result = before(session, message)
         except errors.RelayError as error:

@@ -36,7 +36,7 @@ def is_plain(rule: ChannelRule) -> bool:
 def publish(router: Router, session: Session, name: str, frames: list[bytes], seqs: list[int]) -> None:
     """Store a batch of encoded events. ``seqs`` holds the seq of each publication.
 
-    The channel's rule must satisfy ``is_plain``, and the session must be allowed to publish.
+    The channel's rule must satisfy ``is_plain``, the session must be allowed to publish, and no hook may apply.
     """
     hub, histories = session.hub, router.histories
     plan, backlog, size = histories.plan(name), router.behind.lines.get(session), sum(map(len, frames))
@@ -44,7 +44,7 @@ def publish(router: Router, session: Session, name: str, frames: list[bytes], se
     if counter is not None:
         counter.end_batch(len(frames))
     if (
-        plan is None or plan.store is None or hub.hooks.before_publish is not None
+        plan is None or plan.store is None
         or (backlog is not None and (backlog.waiting or backlog.where != HISTORY))
         or histories.waiting_bytes + size > hub.config.history.waiting_bytes_max
     ):  # fmt: skip

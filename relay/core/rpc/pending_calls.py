@@ -55,6 +55,10 @@ class PendingCall(TimerEntry):
         if caller is not None:
             caller.calls[seq] = self
 
+    def stream_name(self) -> str:
+        """Return the call's name if further chunks of it are expected, and otherwise ""."""
+        return ""
+
     def further(self, message: Message) -> None:
         """Handle the next chunk of a streamed call. Raises ``Conflict`` if no further chunk was expected."""
         raise errors.Conflict("another call with this seq is still pending")
@@ -200,6 +204,9 @@ class RoutedCall(PendingCall):
         self.provider.pending.pop(self.provider_seq, None)
         if self.registration is not None:
             self.registration.pending -= 1
+
+    def stream_name(self) -> str:
+        return self.open
 
     def further(self, message: Message) -> None:
         """Forward the next chunk to the same provider with the same seq. The deadline is not extended."""

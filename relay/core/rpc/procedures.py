@@ -102,6 +102,7 @@ class ProcedureRouter:
         if not message.seq:
             raise errors.BadBody("a call (pull) needs a seq")
         if message.seq in session.calls:
+            self.name_chunk(session, message)  # for the after_message hook
             session.calls[message.seq].further(message)
             return
         limits = hub.config.limits
@@ -144,6 +145,15 @@ class ProcedureRouter:
         else:
             label = "" if message.get(kinds.LABEL) is None else f" with the label {message.get(kinds.LABEL)}"
             raise errors.NoProvider(f"no provider{label} is registered for procedure {wanted}")
+
+    def name_chunk(self, session: Session, message: Message) -> None:
+        """If the pull ``message`` continues a streamed call, give it that call's name.
+
+        Only its seq decides where it goes. With a different name, it would avoid the hooks that select calls by name.
+        """
+        call = session.calls.get(message.seq)
+        if call is not None:
+            message.name = call.stream_name() or message.name
 
     def call_local(self, session: Session, message: Message, local: ILocalProvider, deadline_s: float) -> None:
         """Pass an authorized call to a handler in this node. Raises ``RelayError``."""

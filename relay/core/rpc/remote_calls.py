@@ -85,6 +85,9 @@ class OutboundRemoteCall(PendingCall):
         self.tried |= node
         self._stop = remote_nodes.pull(node, caller.realm.name, self.plan.target, asked, caller, self)
 
+    def stream_name(self) -> str:
+        return self.message.name if self._open else ""
+
     def further(self, message: Message) -> None:
         """Forward the next chunk to the same provider."""
         if not self._open:

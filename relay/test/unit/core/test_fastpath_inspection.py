@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import msgspec
 
 from relay import errors
@@ -9,9 +11,12 @@ from relay.admin.dispatcher import Caller
 from relay.admin.monitoring.message_trace import MessageTracer, TraceSubscriber
 from relay.admin.schema.traces import Follow
 from relay.config.api import Api
+from relay.core.rpc import procedures
 from relay.node.plugins import _check
 from relay.test.campaigns.fastpath_fuzz import Sampler
-from relay.test.unit.core.test_fastpath import ALL, PUBLISH, PUSH, LaneCase
+from relay.test.unit.core import test_fastpath_remote_calls as remote_calls
+from relay.test.unit.core.test_fastpath import ALL, PUBLISH, PUSH, SAFE, LaneCase
+from relay.wire import kinds
 
 
 class Censor:
@@ -24,6 +29,26 @@ class Censor:
     def before_message(self, session, message):
         self.seen.append(message.name)
         return msgspec.structs.replace(message, body=b"***")
+
+
+class Auditor:
+    name = "auditor"
+
+    def __init__(self, *message_names):
+        self.message_names = message_names
+        self.seen = []
+
+    def before_publish(self, session, message):
+        pass
+
+    def after_message(self, session, message):
+        self.seen.append(message.name)
+
+
+def stream(first):
+    """Return a call in three parts. The protocol ignores the names of the later ones."""
+    parts = ((first.name, kinds.MORE), ("", kinds.MORE), ("other", 0))
+    return [msgspec.structs.replace(first, name=name, flags=flags) for name, flags in parts]
 
 
 class ScopedHookTests(LaneCase):
@@ -48,10 +73,42 @@ class ScopedHookTests(LaneCase):
         self.assertEqual(self.long_ways(), ALL)
         self.assertEqual(self.bob.send(*self.answers(self.bob)), 1)
 
+    def test_procedure_field_does_not_avoid_the_hook(self):
+        self.add("add", "own.*")
+        push = msgspec.structs.replace(PUSH, fields={kinds.PROCEDURE: "add"})
+        self.ann.send(self.pull("other", procedure="add"), push, self.pull("other", procedure="own.echo"))
+        self.assertEqual([each.body for each in self.bob.take() + self.ann.take()], [b"***"] * 3)
+
+    def test_hooks_see_every_part_of_a_streamed_call(self):
+        self.meet(alone=True)
+        auditor = Auditor("add")
+        self.twins.sides[0].core.hooks.add(auditor)
+        with mock.patch.object(procedures, "check_able"):  # only WAMP providers accept such calls
+            self.ann.send(*stream(self.pull()))
+            self.assertEqual((len(self.bob.take()), auditor.seen), (3, ["add"] * 3))
+            self.add("add")
+            self.ann.send(*stream(self.pull()))
+        self.assertEqual([each.body for each in self.bob.take()], [b"***"] * 3)
+
+    def test_durable_publications_that_do_not_match_stay_on_the_fast_path(self):
+        self.ann.send(*SAFE)  # opens the store
+        self.twins.both(lambda side: side.core.store())
+        self.twins.both(lambda side: side.core.hooks.add(Auditor("other")))
+        self.assertEqual(self.ann.send(*SAFE), 0)
+
     def test_invalid_patterns_are_rejected_at_start(self):
         for patterns in ("chat.**", [1], ["a.**.b"]):
             error = self.assertRaises(errors.ConfigError, _check, Censor(patterns))
             self.assertIn("message_names", str(error))
+
+
+class RemoteScopedHookTests(remote_calls.CallsCase):
+    def test_hook_sees_every_part_of_a_streamed_call(self):
+        self.meet(alone=True)
+        plugin = Censor(["far"])
+        self.twins.sides[0].core.hooks.add(plugin)
+        self.sends(*stream(self.pull("far")))
+        self.assertEqual(plugin.seen, ["far"] * 3)
 
 
 class LiveTraceTests(LaneCase):
