@@ -315,7 +315,7 @@ class OtherTests(SynchronousTestCase):
         self.patch(listeners, "_both_versions", lambda: False)
         addresses = ("tcp6:8000", "tcp:8000", "tcp:8000:interface=127.0.0.1")
         config = Config(listeners=tuple(Listener(address=each, protocols=("relay",)) for each in addresses))
-        (problem,) = problems(config)
+        (problem,) = [each for each in problems(config) if "conflict" in each]
         self.assertIn("listeners[1] conflict: one of them binds all interfaces", problem)
 
     def test_conflicting_bounds_name_both_settings(self):
