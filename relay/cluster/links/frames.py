@@ -3,24 +3,28 @@
 The first byte is the frame's kind. One frame can carry messages for many Raft groups.
 
     1  RAFT        Repeated ``group u32 · length u32 · message``, little-endian (see ``raft.codec``).
-    2  BEATS       MessagePack ``[[group, term, commit, context, quiet]…]``: MsgHeartbeat for all groups. An empty
-                   list is a keepalive. ``quiet`` means that all is replicated and heartbeats will pause.
+    2  BEATS       MessagePack ``[[group, term, commit, context, quiet]…]``: the leader heartbeats (MsgHeartbeat) of all
+                   groups in one frame. An empty list is a keepalive. ``quiet`` means that the whole log is replicated,
+                   so the leader will pause its heartbeats.
     3  BEATS_BACK  ``[[group, term, context]…]``: MsgHeartbeatResp.
-    4  PROPOSE     ``[group, boot, number, [data…]]``: commands forwarded to the leader. ``number`` identifies the
-                   first one. Numbers increase within a process, and ``boot`` changes with each restart.
-    5  PLACED      ``[group, boot, number, count, index, term]``: the leader appended the commands at ``index`` in
-                   ``term``. An ``index`` of 0 means that it did not append them.
-    6  CHUNK       ``[group, index, term, number, last, message, data]``: chunk ``number`` (from 0) of the snapshot
-                   at ``(index, term)``. The first chunk carries the MsgSnap. ``data`` may be empty.
+    4  PROPOSE     ``[group, boot, number, [data…]]``: commands forwarded to the leader. Each process numbers its
+                   commands in increasing order, and ``number`` belongs to the first command in the frame. ``boot`` is
+                   an ID that changes whenever the sending process restarts.
+    5  PLACED      ``[group, boot, number, count, index, term]``: the response to PROPOSE. The leader appended the
+                   commands at ``index`` in ``term``. An ``index`` of 0 means that it did not append them.
+    6  CHUNK       ``[group, index, term, number, last, message, data]``: chunk ``number`` (from 0) of the snapshot at
+                   ``(index, term)``. In the first chunk, ``message`` is Raft's snapshot message (MsgSnap). ``data`` may
+                   be empty.
     7  CHUNK_BACK  ``[group, index, term, number, accepted]``: the response to a chunk.
-    8  SAID        A best-effort broadcast outside any group, used for heartbeat elections.
+    8  SAID        A best-effort broadcast that belongs to no Raft group. Heartbeat-based elections use it.
     9  REBUILD     ``[group, index, forked]``: requests a snapshot that covers ``index``, to replace a damaged replica.
     10 CLOCK       The sender's Unix time in milliseconds, as a MessagePack integer.
 
-Kinds 9 and 10 need feature level 1.
+Older releases do not understand kinds 9 and 10, so a node sends them only once the cluster has reached feature level 1
+(see ``relay.cluster.feature_level``).
 
-Decoding is strict: every decoder raises :class:`RemoteProtocolError` for malformed input. The link's frame size limit
-bounds all lengths.
+Decoding is strict: every decoder raises :class:`RemoteProtocolError` for malformed input. The decoders need no size
+limits of their own, because the link limits the size of a frame.
 """
 
 from __future__ import annotations
@@ -121,7 +125,10 @@ class SnapshotChunkResponse(msgspec.Struct, array_like=True, forbid_unknown_fiel
 
 
 class RebuildRequest(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Requests a snapshot. ``forked`` means that it must replace the sender's log too."""
+    """Requests a snapshot to replace the sender's damaged replica.
+
+    If ``forked`` is true, the snapshot must replace the sender's Raft log as well.
+    """
 
     group: GroupNumber
     index: Number

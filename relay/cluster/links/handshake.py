@@ -1,7 +1,9 @@
 """The link handshake, in which two nodes identify each other, prove that they know the secret and agree on keys.
 
-A link carries frames in one direction, from the dialler to the acceptor, so each node of a pair dials the other. Every
-frame has a little-endian ``length u32`` prefix. The first four frames are MessagePack arrays::
+A link is a TCP connection between two nodes. It carries frames in one direction only, from the node that opened it (the
+*dialler*) to the node that accepted it (the *acceptor*). Two nodes therefore need two links, and each dials the other.
+Every frame starts with its length, as a little-endian u32. In the handshake, each side sends a *hello*, which
+identifies it, and then a *proof* that it knows the cluster's shared secret. These four frames are MessagePack arrays::
 
     dialler                                                  acceptor
     [1, version, cluster, node, incarnation, boot, to, address, founders, nonce, key, least, purpose, features]  ─▶
@@ -21,16 +23,21 @@ Refusal codes:
 
 **Versions.** ``version`` is the newest version that the sender supports, and ``least`` is the oldest. The link uses the
 lower of the two nodes' ``version`` values. Unknown trailing fields are ignored, and ``features`` lists optional
-capabilities. The hello of version 2 ends after ``key`` and supports only Raft links. Version 2 nodes refuse all other
-versions. A refused dialler therefore retries with version 2, and an acceptor replies in the dialler's version.
+capabilities.
+
+Version 2 is a special case. Its hello ends after ``key``, it supports only Raft links, and nodes that use it refuse all
+other versions. A dialler whose version is refused therefore retries with version 2. An acceptor that receives a version
+2 hello replies with version 2.
 
 **Keys.** ``key`` is an ephemeral X25519 public key. If there is no secret, ``key`` is absent and the link is not
 encrypted. Otherwise the session keys derive from both the key exchange and the secret. The exchange provides forward
 secrecy, and the secret provides authentication. ``docs/internals/cluster.md`` describes the derivation.
 
-A node shuts down when it is refused with code 4. If there is a secret, it believes that refusal only with a valid
-proof. The acceptor sends its proof only after verifying the dialler's, so that unauthenticated clients cannot use it to
-guess the secret.
+A node shuts down when it is refused with code 4. If a secret is configured, the node ignores such a refusal unless the
+refusal carries a valid proof.
+
+An attacker who obtained a proof could use it to test guesses of the secret. The acceptor therefore sends its own proof
+only after it has verified the dialler's proof.
 
 This module generates no randomness. The caller supplies 32 fresh random bytes for each handshake's ephemeral key.
 """
@@ -52,9 +59,9 @@ VERSION: Final = 3
 VERSION_MIN: Final = 2
 """The oldest protocol version, supported for rolling upgrades. Its hello has no ``purpose`` or ``features``."""
 RAFT: Final = 1
-"""The purpose of a link that carries Raft traffic."""
+"""The value of ``Hello.purpose`` for a link that carries Raft traffic."""
 MESSAGES: Final = 2
-"""The purpose of a link that carries client messages."""
+"""The value of ``Hello.purpose`` for a link that carries client messages."""
 PURPOSES: Final = (RAFT, MESSAGES)
 ANYBODY: Final = 1 << 62
 """The node ID to dial when only an address is known. Any node may respond."""
@@ -77,7 +84,8 @@ class Hello(msgspec.Struct, array_like=True, tag=1, frozen=True):
     Attributes:
         boot: A number that changes with each restart of the process.
         address: The address at which the sender can be dialled.
-        founders: The voters that bootstrapped the cluster, or empty before the bootstrap.
+        founders: The IDs of the voting nodes that bootstrapped the cluster. It is empty until the cluster has been
+            bootstrapped.
         key, purpose: Filled in by ``Handshake``.
     """
 
@@ -128,7 +136,7 @@ class LinkRefused(RemoteProtocolError):
     Attributes:
         refusal: One of the ``REFUSED_…`` codes.
         theirs: Whether the peer sent the refusal.
-        sure: Whether the peer's refusal can be trusted.
+        sure: Whether the peer's refusal can be trusted, because it has a valid proof or no secret is configured.
         proof: The MAC that authenticates this node's refusal to the peer.
     """
 
@@ -151,9 +159,11 @@ class Handshake:
     Args:
         ephemeral: 32 fresh random bytes, or b'' if there is no secret.
         make: Builds this node's hello for the given peer.
-        check: Returns ``(code, reason)`` to refuse a hello, or None. Called again after the peer's proof.
+        check: Examines the peer's hello, and returns ``(code, reason)`` to refuse it or None to accept it. It is called
+            a second time after the peer's proof has been verified.
         version: The protocol version with which a dialler starts.
-        secret_for: Returns the secret shared with the sender of a hello, if it varies by peer.
+        secret_for: Given a peer's hello, returns the secret that is shared with that peer. It is needed only if peers
+            have different secrets.
     """
 
     __slots__ = (
@@ -222,7 +232,10 @@ class Handshake:
         raise LinkRefused(REFUSED_PROTOCOL, "a handshake message arrived out of order")
 
     def take_keys(self) -> ChannelKeys | None:
-        """Return the session keys and erase them here, so that a later compromise cannot decrypt past traffic."""
+        """Return the session keys, and erase this object's copy of them.
+
+        Erasing them ensures that an attacker who later reads this process's memory cannot decrypt past traffic.
+        """
         keys, self._keys = self._keys, None
         return keys
 
@@ -310,7 +323,7 @@ class Handshake:
         return hmac.compare_digest(message.proof, self._mac(b"refused", message.reason.encode()))
 
     def _mac(self, label: bytes, more: bytes = b"") -> bytes:
-        """Return the HMAC of ``label``, both hellos and ``more``, under the secret."""
+        """Return the HMAC of ``label``, both hellos and ``more``, using the secret as the key."""
         sent, received = self._sent_hello, self._received_hello
         first, second = (sent, received) if self._dialled else (received, sent)
         assert first and second

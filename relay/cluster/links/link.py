@@ -1,19 +1,22 @@
-"""One TCP connection between two nodes, which carries frames from the dialler to the acceptor.
+"""A link: one TCP connection that carries frames from the node that opened it to the node that accepted it.
 
-Each frame has a little-endian ``length u32`` prefix. A length of 0 or above ``frame_bytes_max`` ends the link::
+Each frame starts with its length, as a little-endian u32. The link is ended if a length is 0 or exceeds
+``frame_bytes_max``. The two ends of a link go through these states::
 
     OutgoingLink                                          IncomingLink
     connected ─hello▶ ─proof▶ up ─frames, by lane─▶       connected ─hello▶ ─proof▶ up ─frames▶ receiver
         └──────────── refused, lost ─▶ ended                  └────────── refused, lost, silent ─▶ ended
 
-``ended`` means that no more frames are sent or received, and ``gone`` that the connection has closed. An established
-link is aborted instead of closed, because a graceful close can wait forever for the producer or the peer.
+A link's ``ended`` attribute is set once it no longer sends or receives frames, and ``gone`` is set once the connection
+has closed. To end an established link, this module aborts the connection. A graceful close could wait forever, either
+for the registered Twisted producer or for the peer.
 
-With a secret, frames are encrypted as they are written, using the stream records of ``relay.wire.secure_records``.
+If the cluster has a secret, frames are encrypted as they are written, using the stream records of
+``relay.wire.secure_records``.
 
-Frames are written immediately until the transport pauses. They then wait in one queue per priority class ("lane"), and
-the queues drain in priority order. A heartbeat therefore waits only for data already in the transport: at most 64 KiB
-plus one frame.
+Frames are written immediately until Twisted reports that the transport's buffer is full. After that, they wait in
+queues, one for each priority class ("lane"). The queue with the highest priority is emptied first. A heartbeat
+therefore waits only for the data that is already in the transport, which is at most 64 KiB plus one frame.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ class Deframer:
 
     @property
     def empty(self) -> bool:
-        """Whether no incomplete frame is buffered."""
+        """Whether the buffer is empty, which means that the data so far ended at a frame boundary."""
         return not self._pieces
 
     def add(self, data: bytes) -> list[bytes]:
@@ -122,7 +125,10 @@ class _Link(Protocol):
         self.transport.loseConnection()
 
     def shake(self, data: bytes) -> Hello | None:
-        """Process handshake bytes, and return the peer's hello once it is complete. Raises ``RemoteProtocolError``."""
+        """Process bytes that arrived during the handshake.
+
+        Return the peer's hello if the handshake is now complete, and None otherwise. Raises ``RemoteProtocolError``.
+        """
         handshake = self.handshake
         for frame in self.deframer.add(data):
             if handshake.done:
@@ -144,7 +150,7 @@ class IncomingLink(_Link):
         up: Called when the handshake completes.
         received: Called with the sending node and each frame.
         lost: Called when the connection closes, with the protocol error if there was one.
-        source: The remote address, used to limit pending handshakes.
+        source: The remote address. ``TcpTransport`` limits the number of unfinished handshakes from each address.
     """
 
     def __init__(

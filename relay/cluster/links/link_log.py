@@ -1,15 +1,14 @@
-"""Log messages about cluster links, throttled so that no remote party can flood the log.
+"""Logs events on the links between nodes, at a limited rate so that no remote party can flood the log.
 
-==================================  ===============================================================================
-Event                               Logged
-==================================  ===============================================================================
-An unknown peer's link is refused   Once per ``repeat_s`` for each address and kind of refusal. The text is not part
-                                    of the key, because the peer chooses it. At most ``STRANGERS_MAX`` messages for
-                                    all addresses together, followed by the number suppressed.
-A node's link is refused or ends    Once per ``repeat_s`` for each node, kind of refusal and direction.
-A link goes up or down              Each once per ``repeat_s`` for each node, followed by the number of further
-                                    changes and the current state.
-==================================  ===============================================================================
+Similar messages are logged at most once in each period of ``repeat_s`` seconds.
+
+- When a link from an unknown peer is refused, one message is logged for each address and kind of refusal. The text of
+  the refusal is ignored when messages are compared, because the peer chooses it. All addresses together produce at most
+  ``STRANGERS_MAX`` messages, and a later message reports how many were suppressed.
+- When a link with a known node is refused or ends with an error, one message is logged for each node, kind of refusal
+  and direction.
+- When a link keeps going up and down, one "up" and one "down" message are logged for each node. A later message reports
+  the number of further changes and the current state.
 """
 
 from __future__ import annotations
@@ -25,16 +24,20 @@ from relay.util.log_throttle import LogThrottle, SecondsClock
 log = Logger(namespace="relay.cluster.link_lines")
 
 STRANGERS_MAX: Final = 30
-"""The limit on messages about unknown peers per ``repeat_s``."""
+"""The maximum number of log messages about unknown peers in each period of ``repeat_s`` seconds."""
 NODES_MAX: Final = 1024
-"""The limit on messages about known nodes per ``repeat_s``. No real cluster reaches it by accident."""
+"""The maximum number of log messages about known nodes in each period of ``repeat_s`` seconds.
+
+The limit is far above what a real cluster produces in normal use.
+"""
 
 
 class LinkLog:
-    """Logs the events of one link transport, which must call ``look`` periodically.
+    """Logs the link events of one ``TcpTransport``. The transport must call ``look`` periodically.
 
     Args:
-        purpose: Added to messages about links that do not carry Raft traffic.
+        purpose: Text that tells the reader which kind of link a message is about, such as " for messages". It is empty
+            for Raft links.
     """
 
     __slots__ = ("_changes", "_nodes", "_purpose", "_strangers")
@@ -96,7 +99,9 @@ class LinkLog:
 
 
 def _kind(error: RemoteProtocolError | str) -> object:
-    """Return the throttle key for a refusal. The set of keys is small and fixed, so a peer cannot evade the throttle.
+    """Return the category under which a refusal is rate-limited.
+
+    There are only a few fixed categories, so a peer cannot evade the limit by varying its errors.
     """
     if isinstance(error, str):
         return error

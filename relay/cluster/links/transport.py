@@ -1,26 +1,29 @@
 """Maintains TCP links to all other nodes, implementing :class:`relay.interfaces.IRaftTransport`.
 
-Each node dials every other node. It sends on the links it dialled and receives on those it accepted. There are thus no
-duplicate connections to resolve, and redialling a lost link shows whether the peer is alive::
+Each node dials every other node. A node sends on the links that it dialled, and receives on the links that it accepted.
+Two nodes that dial each other at the same time therefore never create a redundant connection. When a link is lost, the
+attempt to dial it again also shows whether the peer is alive::
 
     waiting ──time──▶ dialling ──connected──▶ handshake ──────▶ up ──lost──▶ dialling at once ──failed──▶ unreachable
        ▲                 │ failed                  │ refused     │ ended, or lost within ``LIVED_S`` again       │
        └─────────────────┴─────────────────────────┴─────────────┴───────────────────────────────────────────────┘
 
-The backoff doubles from ``retry_s_min`` to ``retry_s_max``, with jitter, and resets once a link has lasted ``LIVED_S``.
-A link that breaks sooner is also redialled immediately, which quickly detects a node that dies soon after it starts. If
-the peer accepts the connection and the new link also breaks early, the backoff applies. This prevents constant
-handshakes when the network breaks every link.
+The delay between attempts doubles from ``retry_s_min`` to ``retry_s_max``, with jitter. It is reset once a link has
+lasted ``LIVED_S`` seconds. The first time that a link breaks sooner than that, it is still redialled immediately, in
+order to detect quickly a node that died soon after starting. If the replacement link also breaks early, further
+attempts are delayed. Without this delay, a network that breaks every link would cause constant handshakes.
 
-A node that is not in the configuration may connect if it knows the secret. It is treated as joining, and is dialled at
-the address in its hello. A removed node (see ``membership.removed_nodes``) is no longer dialled, unless it sends
-something that may need a response.
+A node that is not in the configuration may connect if it knows the secret. It is treated as a node that is joining the
+cluster, and is dialled at the address in its hello (its first handshake message). A removed node (see
+``membership.removed_nodes``) is no longer dialled, unless it sends something that may need a response.
 
-A known node whose hello announces a different address may have moved. Until a link is up, the dialer alternates between
-that address and the one it had, because an announced address is not always reachable from here.
+A known node whose hello announces a different address may have moved. However, an announced address is not always
+reachable from this node. Attempts therefore alternate between the old address and the new one until a link is
+established.
 
-Client messages use a second ``TcpTransport`` with its own outgoing links. All connections arrive on one port, so the
-first transport accepts them and passes them on according to the purpose in their hello.
+Raft traffic and client messages use separate ``TcpTransport`` objects, each with its own outgoing links. All incoming
+connections arrive on one port, where the Raft transport accepts them. The ``purpose`` field of the hello then
+determines which transport receives the connection's frames.
 """
 
 from __future__ import annotations
@@ -58,13 +61,13 @@ from relay.wire.secure import KEY_BYTES
 POLL_INTERVAL_S: Final = 1.0
 """The interval at which links are checked for silence."""
 WAITING_MAX: Final = 8
-"""The limit on pending handshakes per address.
+"""The maximum number of unfinished handshakes from one remote address.
 
 It allows several nodes on one host or behind one NAT to start together. It is at most an eighth of the default
 ``links_max``.
 """
 LIVED_S: Final = 2.0
-"""A link that lasted this long does not count as a failed attempt when it breaks."""
+"""The number of seconds that a link must last to count as a successful attempt, which resets the backoff."""
 
 
 @attrs.frozen(kw_only=True)
@@ -86,8 +89,8 @@ class TcpTransport:
     """Dials and accepts links, and passes incoming frames to ``receiver``.
 
     Args:
-        hello: Builds this node's hello for the given peer.
-        check: Returns ``(code, reason)`` to refuse a peer, or None.
+        hello: Builds this node's hello (its first handshake message) for the given peer.
+        check: Examines a peer's hello, and returns ``(code, reason)`` to refuse the peer or None to accept it.
         met: Called with the peer's hello after each successful handshake.
         refused: Called when the handshake of an outgoing link is refused.
     """
@@ -109,7 +112,7 @@ class TcpTransport:
         self.reactor = reactor
         self.purpose = purpose
         self.others: dict[int, TcpTransport] = {}
-        """The transports for other purposes, whose links are also accepted here."""
+        """The other transports whose incoming links this one accepts, keyed by the ``purpose`` in a link's hello."""
         self.port: Any = None
         self.options = options or LinkOptions()
         self.receiver: IRaftReceiver | None = None
@@ -156,7 +159,10 @@ class TcpTransport:
                 receiver.linked(node)
 
     def add(self, node: int, address: str) -> None:
-        """Dial ``node`` at ``address``, a Twisted client endpoint string. Known nodes keep their address."""
+        """Dial ``node`` at ``address``, a Twisted client endpoint string.
+
+        If the node has already been added, nothing changes.
+        """
         if node not in self.dialers:
             self.dropped.pop(node, None)
             dialer = self.dialers[node] = Dialer(self, node, address)
@@ -176,8 +182,9 @@ class TcpTransport:
         return dialer.link.lane_bytes[lane] if dialer is not None and dialer.link is not None else 0
 
     def drop(self, node: int) -> None:
-        """End the links to ``node``. It is not dialled again until it is added back or sends a frame other than a
-        keepalive.
+        """End the links to ``node``, and stop dialling it.
+
+        Dialling resumes if the node is added again, or if it sends a frame other than a keepalive.
         """
         for other in self.others.values():
             other.drop(node)
@@ -475,7 +482,10 @@ class Dialer:
         self._retry()
 
     def _downgrade(self, link: OutgoingLink) -> bool:
-        """Fall back to the oldest protocol version, which supports only Raft links. Return False if not possible."""
+        """Use the oldest protocol version for the next attempt.
+
+        Return False if that version has just been tried, or if this is not a Raft link, the only kind that it supports.
+        """
         if self._transport.purpose != RAFT or link.handshake.version == VERSION_MIN:
             return False
         self._version = VERSION_MIN
@@ -519,8 +529,8 @@ def _host(address: object) -> str:
 def _source(address: object) -> str:
     """Return the key under which connections from one source are counted against the limits.
 
-    This is the address for IPv4. For IPv6 it is the /64 network, because a single host can usually use all of its
-    addresses.
+    For IPv4, the key is the IP address. For IPv6, it is the /64 network, because a single host can usually use every
+    address in that network.
     """
     host = _host(address)
     if ":" not in host:
