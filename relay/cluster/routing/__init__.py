@@ -4,25 +4,36 @@
 
     core ── IRemoteNodes ─▶ ``outbound`` ─▶ ``batcher`` ─▶ links ─▶ ``inbound`` ── ILocalNode ─▶ another node's core
 
-========================================  ==============================================================================
-``exchange``                              assembles the parts
-``outbound``, ``inbound``                 what local clients send to other nodes, and what other nodes send here
-``fastpath``                              incoming plain messages, handled in compiled code
-``remote_calls``, ``provider_selection``  RPC calls between nodes, and the choice of the node that serves one
-``queries``                               queries to several nodes, and their answers
-``internal_rpc``                          requests that workers and leaders make on their own behalf
-``queue_transport``                       requests to a queue's leader, and its answers
-``interest``, ``interest_announcer``      what other nodes must know about this one, and when they know it
-``directory``, ``sharded_dict``           which node has what, in tables that grow in short steps
-``remote_presence``, ``presence_resync``  remote members of watched channels, fetched again after a possible gap
-``device_claims``                         keeps each device to one session across nodes
-``peers``                                 peer nodes, their links and their loss
-``worker_transport``                      lets the workers of all nodes reach each other over the nodes' links
-``remote_history``, ``history_fanout``    a history that one process hosts for others, and notice of what it stores
-``multihop``                              routes through other nodes, by the cheapest path, if there is no direct link
-``startup_sync``                          a starting node serves clients only once it knows its peers
-``batcher``, ``backpressure``, ``codec``  one frame per reactor iteration; slow peers; the wire format
-========================================  ==============================================================================
+The *core* is the part of a node that serves its own clients. A node's *interest* is the set of channels, users,
+procedures and sessions for which it wants messages. A *push* is a one-way direct message.
+
+======================  ================================================================================================
+``exchange``            Creates the components below and connects them.
+``outbound``            Sends the messages of local clients to other nodes.
+``inbound``             Handles the records that other nodes send.
+``fastpath``            Passes the common kinds of incoming message to compiled code.
+``remote_calls``        Carries RPC calls and their replies between nodes.
+``provider_selection``  Chooses the node that serves a call.
+``queries``             Collects the answers to a query that was sent to several nodes.
+``internal_rpc``        Carries requests that come from relay's own processes rather than from clients.
+``queue_transport``     Carries requests to a queue's leader, and the leader's answers.
+``interest``            Records this node's interest.
+``interest_announcer``  Sends this node's interest to its peers, and waits for their acknowledgements.
+``directory``           Records the interest of the peers. This is the routing table.
+``sharded_dict``        Provides a mapping that can grow large without long pauses.
+``remote_presence``     Caches the remote members of channels whose presence is watched on this node.
+``presence_resync``     Fetches those members again if events may have been missed.
+``device_claims``       Limits each device to one session across all nodes.
+``peers``               Tracks the peer nodes and their links, and detects when a peer is lost.
+``worker_transport``    Lets the worker processes of all nodes reach each other over the links between nodes.
+``remote_history``      Lets processes use a channel history that another process hosts.
+``history_fanout``      Forwards newly stored publications from the hosting process to the other workers.
+``multihop``            Routes through other nodes, by the cheapest path, if there is no direct link.
+``startup_sync``        Makes a starting node wait for its peers before it serves clients.
+``batcher``             Combines the records for each peer into one frame per reactor iteration.
+``backpressure``        Pauses senders or drops events when a peer is slow.
+``codec``               Defines the wire format.
+======================  ================================================================================================
 
 Calls, queries, internal requests and queue requests are all tracked in a ``relay.util.request_table.RequestTable``.
 """

@@ -1,8 +1,10 @@
 """Backpressure for slow peer nodes.
 
-When a peer's send queue is half full (``queue_bytes_max``), clients that send to it are paused briefly. When it is
-full, events for that peer are dropped. For events with the ``latest`` flag, the newest one per key is saved and sent
-once there is space.
+Each peer has a send queue that holds up to ``queue_bytes_max`` bytes. When the queue is half full, clients that send to
+the peer are paused briefly. When it is full, events for the peer are dropped.
+
+Events with the ``latest`` flag are an exception. Such an event supersedes earlier events with the same key, so the
+newest event for each key is saved and sent once there is space.
 """
 
 from __future__ import annotations
@@ -33,7 +35,10 @@ class PeerBackpressure:
         self._paused: dict[Any, None] = {}
 
     def has_room(self, neighbour: PeerNode, message: Message, record: bytes, sender: Any) -> bool:
-        """Return whether ``record`` fits in a busy peer's queue, pausing ``sender`` (a ``Session``) if necessary."""
+        """Return whether ``record`` fits in the send queue of the peer ``neighbour``.
+
+        If the queue is more than half full, also pause ``sender``, the ``Session`` that sent the message.
+        """
         waiting = self._batcher.waiting_bytes(neighbour)
         if waiting * 2 > self._queue_bytes_max and sender is not None and sender.peer is not None:
             self._pace(sender.peer)
@@ -46,7 +51,7 @@ class PeerBackpressure:
         return False
 
     def space(self, peer: PeerNode) -> int:
-        """Return how many bytes can be sent to a peer before a sender might be paused or a record be dropped."""
+        """Return how many bytes can be sent to a peer without the risk of pausing a sender or dropping a record."""
         most = peer.frame_bytes_max - 1
         return min(most, self._queue_bytes_max // 2 - self._batcher.waiting_bytes(peer)) if peer.busy else most
 

@@ -1,8 +1,9 @@
 """Batches outgoing records, sending one frame to each peer node at the end of a reactor iteration.
 
-A node also tells its peers which channels, users and procedures it has. This is called its *interest*. Interest changes
-are placed before the messages of the same iteration, so a peer that gets a message from a new subscriber can already
-route a reply. Interest changes are sent in small steps, and only while the link is not congested.
+A node also tells its peers which channels, users and procedures it has. This is called its *interest*. Within a frame,
+changes to the interest come before the messages. If a client subscribes and then sends a message, the peer therefore
+knows about the subscription in time to route a reply. Interest changes are sent in small steps, and only while the link
+is not congested.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ CONGESTED_RETRY_S: Final = 0.05
 
 
 class RecordBatcher:
-    """Buffers and flushes the records for all peer nodes. ``everybody`` is the live list of peers."""
+    """Buffers and flushes the records for all peer nodes.
+
+    ``everybody`` is the list of all peers, which the caller keeps up to date.
+    """
 
     def __init__(
         self,
@@ -52,7 +56,10 @@ class RecordBatcher:
         self._scheduled = False
 
     def send(self, peer: PeerNode, record: bytes, count: int = 1) -> None:
-        """Queue ``record``, or ``count`` joined records, to be sent at the end of this reactor iteration."""
+        """Queue ``record`` to be sent at the end of this reactor iteration.
+
+        ``record`` may consist of several concatenated records, in which case ``count`` is their number.
+        """
         peer.records.append(record)
         peer.sent += count
         peer.size += len(record)

@@ -5,30 +5,38 @@
     frame    kind u8 = 16 · records
     record   length u32 · op u8 · flags u8 · content        little-endian; ``length`` counts the bytes after it
 
-    1   EVENT       A publication for a channel's subscribers: ``number u32 · origin u16 · target u16``, that many
-                    bytes of each, and a binary client frame. ``target`` is empty or a trace ID.
+    1   EVENT       A publication for a channel's subscribers: ``number u32 · origin u16 · target u16``, where the last
+                    two fields are lengths. The origin, the target and a client frame in the binary protocol follow.
+                    ``target`` is empty or a trace ID.
     2   TARGETED    Like EVENT, but addressed to a ``target`` (``relay.wire.internode.Target``).
-    3   COUNTS      Repeated ``number u32 · addressed u32 · reached u32``: responses to numbered EVENT and TARGETED
-                    records.
+    3   COUNTS      Repeated ``number u32 · addressed u32 · reached u32``: responses to EVENT and TARGETED records,
+                    which say how many sessions each message addressed and reached.
     4   ASK         ``number u32`` and a MessagePack ``relay.wire.internode.PresenceQuery``.
-    5   ANSWER      ``number u32`` and MessagePack ``[what, JSON]``, or with flag 1 the error
-                    ``[code, text, temporary, outcome]``.
+    5   ANSWER      The response to ASK: ``number u32`` and MessagePack ``[what, JSON]``. With flag 1, the MessagePack
+                    is an error instead: ``[code, text, temporary, outcome]``.
     6   HAVE        ``version u64`` and MessagePack ``[[what, realm, name, bits]…]``: changes to the sender's
-                    interest (see ``interest``). Flag 1 resets it first. Version 0 means that more follows.
-    7   INTEREST_ACK
-                    MessagePack ``[boot, version, link]``: acknowledges interest. Flag 1 asks to start sending it.
+                    *interest*, which is the set of channels, users, procedures and sessions that it has (see
+                    ``interest``). With flag 1, the receiver first discards the interest that it knows. Version 0 means
+                    that more records follow.
+    7   INTEREST_ACK MessagePack ``[boot, version, link]``: acknowledges HAVE records. With flag 1, it asks the peer to
+        start sending HAVE records on a new link.
     8   ABOUT       MessagePack ``PeerInfo``: the first record on a link.
     9   PULL        Like TARGETED, always with a ``number``: a call to a procedure, user or session.
-    10  REPLY       Like EVENT: a reply to the call ``number``. More follow if its frame has the flag ``more``.
+    10  REPLY       Like EVENT: a reply to the call ``number``. If the client frame has the flag ``more``, further
+                    replies follow.
     11  FURTHER     Like EVENT: the next part of a call, or its cancellation.
     12  QUEUE_ASK   Like TARGETED: a client's frame for a queue's leader, with a ``relay.wire.internode.QueueRequest``.
     13  QUEUE_TELL  Like EVENT: a response or message from a queue's leader. ``target`` is the session.
     32  WORK        ``number u32`` and MessagePack ``[what, content]``: a request between the workers of one node.
     33  WORKED      ``number u32`` and MessagePack ``[content, error]``: its response.
 
-A ``number`` of 0 means that no response is wanted. ``origin`` is ``length u8 · realm`` followed by the sender's encoded
-``from_…`` fields; the receiver uses these bytes as a cache key, to avoid parsing them again. Unknown ops are skipped,
-so a later version can add ops and use them once the peer's ABOUT record lists them.
+``number`` matches a response to its request. A ``number`` of 0 means that no response is wanted.
+
+``origin`` is ``length u8 · realm``, followed by the encoded ``from_…`` fields that identify the sending client. The
+receiver uses these bytes as a cache key, to avoid parsing them again.
+
+A node skips any record whose ``op`` it does not know. A later release can therefore add ops, and use them with each
+peer that lists them in its ABOUT record.
 """
 
 from __future__ import annotations
@@ -47,7 +55,10 @@ from relay.wire.message import Message, Sender
 from relay.wire.text import stamp_json
 
 LANE: Final = 0
-"""The link lane that carries every batch, so that all messages between two nodes stay in order."""
+"""The priority class ("lane") in which every batch is sent.
+
+Using a single class keeps all messages between two nodes in order.
+"""
 BATCH: Final = 16
 BATCH_BYTES_MAX: Final = 262_144
 """The size at which a batch is split into frames. A larger record gets a frame of its own."""
@@ -81,9 +92,12 @@ BEGIN: Final = 1
 """Marks an INTEREST_ACK record that asks the peer to start sending its interest on a new link."""
 
 NO_REALM: Final = b"-"
-"""The realm of a REPLY or FURTHER record, which its number identifies."""
+"""A placeholder for the realm in REPLY and FURTHER records.
+
+These records need no realm, because their number identifies the call.
+"""
 ORIGINS_KNOWN_MAX: Final = 20_000
-"""The size of the sender cache, which is cleared when it is full."""
+"""The maximum number of entries in an ``OriginCache``, which is cleared when it is full."""
 
 _HEAD: Final = Struct("<IBB")
 _MESSAGE: Final = Struct("<IBBIHH")
@@ -263,7 +277,8 @@ def read_have(frame: bytes, at: int, end: int) -> tuple[int, list[tuple[int, str
 class InterestAck(msgspec.Struct, array_like=True, frozen=True):
     """Acknowledges a peer's interest (its channels, users and procedures) up to ``version``.
 
-    The acknowledgement names one run of the peer's process and one link. It is not valid for any other.
+    ``boot`` identifies one run of the peer's process, and ``link`` identifies one of its links. The acknowledgement is
+    valid only for that run and that link.
     """
 
     boot: int
@@ -275,12 +290,12 @@ class PeerInfo(msgspec.Struct, array_like=True, frozen=True):
     """A node's introduction, sent as the first record on a link. Later versions may add fields.
 
     Attributes:
-        boot: Identifies the sender's process lifetime.
+        boot: An ID that changes whenever the sender's process restarts.
         link: The number of links that the sender has had to the receiver, including this one.
         prefix: The prefix of the sender's session IDs.
         frame_bytes_max: The largest frame that the sender accepts.
         knows: The optional ops and queries that the sender supports.
-        reports: Whether the sender reports lifecycle events to any receiver.
+        reports: Whether the sender is configured to report lifecycle events anywhere.
     """
 
     boot: int

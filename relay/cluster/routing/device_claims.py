@@ -1,11 +1,12 @@
 """Ensures that each device of a user has at most one session across all nodes.
 
 Before a session starts, its node sends a *claim* to all other nodes, saying that the device is connecting there. Those
-nodes close any session that they have for the device. With ``duplicate_device: refuse``, they keep the session and
-report whether it is connected.
+nodes close any session that they have for the device. With the setting ``duplicate_device: refuse``, they keep their
+session instead. They then report whether that session is connected, and if it is, the new session is refused.
 
 If two nodes claim a device at the same time, each sees the other's claim before either session starts. The node with
-the higher number wins. If both have a session after a partition, the newer session wins (see ``exchange``).
+the higher number wins. If both nodes have a session for the device after a network partition, the newer session wins
+(see ``exchange``).
 """
 
 from __future__ import annotations
@@ -74,7 +75,8 @@ class DeviceClaims:
     def begin(self, device: Device, refuse: bool, done: Callable[[Over], object]) -> None:
         """Claim ``device``, and call ``done(over)`` once the other nodes have responded or the wait times out.
 
-        The caller must call ``over()`` to release the claim. ``over()`` returns an error if the session must not start.
+        ``over`` is a function that the caller must call to release the claim. It returns an error if the session must
+        not start, and None otherwise.
         """
 
         def over() -> errors.RelayError | None:

@@ -1,6 +1,7 @@
 """The routing table: which peer nodes have which channels, users, procedures and sessions.
 
-Sets of nodes are bitmasks. The table is filled from the peers' HAVE records, and does no I/O.
+Each peer announces these things, which are called its *interest*, in HAVE records (see ``codec``). This module stores
+the announcements and does no I/O. A set of nodes is represented as a bitmask, with one bit for each peer.
 
 When a peer resends all of its interest, or is lost, its old entries are removed in small steps by ``sweep``. Until
 then, some messages go to a node that does not need them, which only wastes a frame.
@@ -26,7 +27,7 @@ class PeerInterest:
         bit: The peer's bit in node bitmasks.
         boot: Identifies the current run of the peer's process.
         version: The last version of its interest that was received, or 0 if the copy is incomplete.
-        filling: Whether a full copy is being received.
+        filling: Whether the peer is in the middle of sending a full copy of its interest.
     """
 
     __slots__ = ("bit", "bits", "boot", "filling", "stale", "version")
@@ -54,7 +55,10 @@ class NameIndex:
         self.patterns: PatternTable[int] = PatternTable()
 
     def set(self, name: str, bit: int, wanted: bool) -> None:
-        """Add ``name`` for the node ``bit`` if ``wanted``, or else remove it."""
+        """Record whether a node has ``name``.
+
+        ``bit`` identifies the node, and ``wanted`` is False if it no longer does.
+        """
         if is_pattern(name):
             (self.patterns.add if wanted else self.patterns.remove)(name, bit)
         else:
@@ -72,7 +76,9 @@ class NameIndex:
 class RealmDirectory:
     """The routing table of one realm: the nodes with subscribers, presence watchers, users and providers.
 
-    ``providers`` maps each procedure key and node bit to a value packed by ``provider_selection.value_of``.
+    ``providers[key][bit]`` describes the providers of one procedure on one node, as an integer built by
+    ``provider_selection.value_of``. ``key`` is the procedure's registered name or pattern, and ``bit`` identifies the
+    node.
     """
 
     __slots__ = ("groups", "members", "occupied", "provider_patterns", "providers", "users", "watchers")
@@ -92,7 +98,7 @@ class RealmDirectory:
 
     @property
     def empty(self) -> bool:
-        """Whether no peer has anything in this realm."""
+        """Whether the table has no entries."""
         return not (
             self.users or self.occupied or self.providers or self.members.names or self.watchers.names
             or len(self.members.patterns) or len(self.watchers.patterns) or len(self.groups)
@@ -124,13 +130,17 @@ class InterestDirectory:
     def __init__(self, turned: Callable[[Key, bool], object]) -> None:
         self.places: dict[str, RealmDirectory] = {}
         self.sessions: ShardedBitmaskDict[str] = ShardedBitmaskDict()
-        """Sessions that have migrated, and so are no longer on the node that their ID names."""
+        """The current node of each session that has migrated away from the node that issued its ID."""
         self.groups = 0
-        """The number of shared subscriptions, counted once per node that has subscribers."""
+        """The number of shared subscriptions on other nodes. One that has subscribers on two nodes counts twice."""
         self._turned = turned
 
     def take(self, known: PeerInterest, version: int, changes: list[Change], reset: bool) -> None:
-        """Apply a peer's interest changes. A ``version`` of 0 means that more follow."""
+        """Apply the changes that a peer has announced to ``known``, the record of that peer's interest.
+
+        A ``version`` of 0 means that more changes follow. If ``reset`` is true, the peer has started to resend
+        everything.
+        """
         if reset:
             known.stale = known.bits.copy()
             known.version = 0

@@ -38,12 +38,12 @@ WATCHERS: Final = Target(internode.WATCHERS)
 
 
 class MessageExchange:
-    """Connects this node's core to its peers, and reacts when a peer is lost or returns.
+    """Connects the local message router (the core) to the peer nodes, and reacts when a peer is lost or returns.
 
     Args:
-        boot: Identifies this process lifetime.
+        boot: An ID that changes whenever this process restarts.
         prefix: The prefix of this node's session IDs.
-        reports: Returns whether this node reports lifecycle events to any receiver.
+        reports: Returns whether this node is configured to report lifecycle events anywhere.
 
     Attributes:
         delivery: Sends local clients' messages to other nodes.
@@ -91,7 +91,11 @@ class MessageExchange:
         )
 
     def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
-        """Register callbacks for two events: a peer node becomes unusable, or a peer appears or returns."""
+        """Register two callbacks, each of which receives a node number.
+
+        ``lost`` is called when messages can no longer be sent to a peer. ``back`` is called when a peer appears for the
+        first time or returns.
+        """
         self._on_lost.append(lost)
         self._on_back.append(back)
 
@@ -131,21 +135,22 @@ class MessageExchange:
     # --- PeerObserver -------------------------------------------------------------------------------------------------
 
     def told(self) -> None:
-        """Wake the callers that are waiting for peers to acknowledge changes to this node's channels, users or
-        procedures.
+        """Wake the callers that are waiting for acknowledgements from peers.
+
+        Peers acknowledge each change to this node's channels, users or procedures.
         """
         self.announcements.heard()
 
     def usable(self, peer: PeerNode) -> None:
-        """Let the core send its own records to a node before any client's message."""
+        """Tell the core that it can now send to ``peer``, so that its own records precede any client's message."""
         self.here.linked(peer.known.bit)
 
     def forgotten(self, peer: PeerNode) -> None:
-        """Remove the presence of a node that has restarted or been absent for too long."""
+        """Remove the channel members of a node that has restarted or has been absent for too long."""
         self.mirror.lost(peer.known.bit)
 
     def gone(self, peer: PeerNode) -> None:
-        """Fail the requests to a node that has become unusable. It may have executed them."""
+        """Fail the pending requests to a node that can no longer be reached. The node may still have executed them."""
         peer.latest.clear()
         self.delivery.queries.node_lost(peer.known.bit)
         self.delivery.calls.node_lost(peer.known.bit)
@@ -156,7 +161,8 @@ class MessageExchange:
         """Resynchronize with a node that has appeared or returned.
 
         Local presence watchers are notified of the joins and leaves that they missed. If a device has a session on both
-        nodes, the connected or else the newer one wins. Of two ``single`` providers, one is removed.
+        nodes, only one session is kept: a connected session is preferred to a disconnected one, and otherwise the newer
+        session wins. If both nodes provide a procedure whose policy is ``single``, one of the providers is removed.
         """
         for realm, user, device in self.delivery.claims:
             claim = encode(Target(internode.DEVICE, user, device))

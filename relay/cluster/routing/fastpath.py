@@ -1,6 +1,7 @@
 """Passes other nodes' events, pushes, calls and replies to the C fast path (``relay/core/fastpath/arrivals.c``).
 
-All records that it does not handle, including malformed ones, go to ``InboundDispatcher`` in their original order.
+All records that the C code does not handle, including malformed ones, go to ``InboundDispatcher`` in their original
+order.
 """
 
 from __future__ import annotations

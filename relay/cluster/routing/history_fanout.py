@@ -1,9 +1,11 @@
 """Forwards stored publications from the process that hosts a history to the other workers.
 
-    stored ─▶ local subscribers ─▶ each worker with subscribers ─▶ done, once no link has over ``CROWDED_BYTES`` queued
+Each stored publication is delivered to the local subscribers, and sent to every worker that has subscribers. The
+publisher gets its response only when no link to a worker has more than ``CROWDED_BYTES`` queued.
 
-A slow worker therefore slows publishers down instead of losing messages. A worker that was declared lost is notified on
-its return that it missed something, so that its clients reconnect and recover.
+A slow worker therefore slows publishers down instead of losing messages. A worker can still miss publications while it
+is considered lost. When it returns, it is told so, and it then makes its clients reconnect and recover the missed
+publications.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ POLL_INTERVAL_S: Final = 0.01
 
 
 class HistoryFanout:
-    """Sends newly stored publications to the workers that need them. ``here`` delivers them to local clients."""
+    """Sends newly stored publications to the workers that need them.
+
+    ``here`` is the function that delivers a publication to the clients of this process.
+    """
 
     def __init__(
         self, exchange: MessageExchange, work: InternalRpc, wheel: TimerWheel, here: Callable[..., object]
@@ -73,7 +78,8 @@ class HistoryFanout:
     def told(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
         """Forward a publication that the cluster has stored.
 
-        There is no backpressure here, so a worker that is lagging misses the publication.
+        This method cannot slow the publisher down. A worker that lags too far behind therefore misses the publication,
+        and is told so once it has caught up.
         """
         peers = self._peers
         nodes = peers.usable if publication.retained else self._directory.members(realm, channel)

@@ -1,6 +1,7 @@
 """Decodes the records that other nodes send, and dispatches them to the local core or the routing tables.
 
-A message that fails does not affect the others. A record that cannot be decoded ends the link.
+If handling one message raises an error, the following messages are still handled. If a record cannot be decoded, the
+link is closed.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ QueueAsked = Callable[[int, str, bytes, Message], object]
 
 
 class InboundDispatcher:
-    """Dispatches each record of an incoming batch to the handler for its op."""
+    """Dispatches each record of an incoming batch to the handler for its type (the ``op`` field)."""
 
     def __init__(
         self,
@@ -140,7 +141,7 @@ class InboundDispatcher:
             self._peers.post.send(peer, _claim(realm, target, message))
         try:
             found = self._here.tell(realm, target, message)
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - one failed message must not block those after it
             self._refuse(peer, number, message, error)
             return
         if type(found) is tuple:  # fast path: 0.5 us faster than checking for a Deferred
@@ -247,8 +248,10 @@ class InboundDispatcher:
         """Register the handlers for queue records.
 
         Args:
-            asked: Called with the node, realm, request and message, for queues that this node leads.
-            told: Called with the node, session and message, for responses from a queue's leader.
+            asked: Handles a request for a queue that this node leads. It receives the sending node, the realm, the
+                encoded request and the message.
+            told: Handles a response from a queue's leader. It receives the sending node, the session ID and the
+                message.
         """
 
         def ask(peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:

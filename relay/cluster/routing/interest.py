@@ -1,11 +1,17 @@
 """This node's interest: the channels, users, procedures and sessions for which peers should send it messages.
 
-Each change increments a version and adds its key to a journal. An ``InterestCursor`` per peer turns the journal into
-HAVE records (see ``codec``). There is no I/O here.
+The interest is a table that maps keys to bit flags. For example, the key ``(CHANNEL, realm, "news")`` has the flag
+``HERE`` while a local client is subscribed to ``news``.
 
-Records carry current values instead of events, so repeated changes to a key are merged and resending is harmless. After
-a reconnect, a peer gets the changes since its version if the journal still has them, and a full copy otherwise. Both
-are sent in small steps, so that many channels do not lengthen a reactor iteration.
+Each change increments a version number and adds the changed key to a journal. For each peer, an ``InterestCursor``
+turns the journal into HAVE records (see ``codec``). This module does no I/O.
+
+A record carries the current value of each key rather than a history of its changes. Repeated changes to a key are
+therefore merged, and sending a record twice is harmless.
+
+After a reconnect, a peer gets only the changes that it has missed, provided that the journal still has them. Otherwise
+it gets a full copy of the table. In both cases the data is sent in small steps, so that a large table does not block
+the reactor.
 """
 
 from __future__ import annotations
@@ -14,40 +20,50 @@ from collections.abc import Iterable
 from typing import Final
 
 CHANNEL: Final = 1
-"""The key names a channel or a pattern."""
+"""The kind of key that names a channel or a pattern."""
 USER: Final = 2
-"""The key names a user."""
+"""The kind of key that names a user."""
 PROCEDURE: Final = 3
-"""The key names a procedure. Its value holds the provider count and policy (``provider_selection.value_of``)."""
+"""The kind of key that names a procedure.
+
+Instead of flags, its value holds the number of providers and their policy (see ``provider_selection.value_of``).
+"""
 SESSION: Final = 4
-"""The key names a session that has migrated to this node."""
+"""The kind of key that names a session that has migrated to this node."""
 
 HERE: Final = 1
-"""This node has subscribers or sessions for the key, and wants its messages."""
+"""A flag: this node has subscribers or sessions for the key, and wants the messages addressed to it."""
 WATCHED: Final = 2
-"""A local client watches the presence of the channel or pattern."""
+"""A flag: a local client watches the presence of the channel or pattern."""
 OCCUPIED: Final = 4
-"""The channel has members, counting those within their grace period. For ``$user.NAME``, the user is online."""
+"""A flag: the channel has members on this node.
+
+A member that has disconnected still counts until its grace period ends. On the channel ``$user.NAME``, the flag means
+that the user is online.
+"""
 
 CHANGES_MAX: Final = 65_536
 """The most changes that the journal retains for reconnecting peers."""
 CHANGES_MIN: Final = 2048
 """The minimum number of changes that the journal retains.
 
-Between the two limits, it retains as many changes as there are keys. Replaying more would cost as much as sending a
-full copy.
+Between ``CHANGES_MIN`` and ``CHANGES_MAX``, the journal retains as many changes as the table has keys. Replaying more
+changes than that would cost as much as sending a full copy.
 """
 STEP: Final = 250
-"""The number of keys per record, which take 0.1 ms to encode and 1 ms to apply."""
+"""The maximum number of keys in one record. A full record takes 0.1 ms to encode and 1 ms to apply."""
 
 Key = tuple[int, str, str]
 """The kind (such as ``CHANNEL``), realm and name."""
 Change = tuple[int, str, str, int]
-"""A key followed by its bits, which are 0 if it was removed."""
+"""The three fields of a ``Key``, followed by the key's flags. The flags are 0 if the key was removed."""
 
 
 class LocalInterest:
-    """This node's interest, with a journal of recent changes. ``boot`` identifies the process lifetime."""
+    """This node's interest, with a journal of recent changes.
+
+    ``boot`` is an ID that changes whenever this process restarts.
+    """
 
     __slots__ = ("_journal", "bits", "boot", "oldest", "version")
 
@@ -90,7 +106,7 @@ class LocalInterest:
         return min(version + limit, self.version), self.now(keys)
 
     def now(self, keys: Iterable[Key]) -> list[Change]:
-        """Return the current bits of ``keys``, as changes."""
+        """Return a ``Change`` with the current flags of each key in ``keys``."""
         bits = self.bits
         return [(*key, bits.get(key, 0)) for key in keys]
 
@@ -98,7 +114,8 @@ class LocalInterest:
 class InterestCursor:
     """Tracks how much of this node's interest has been sent to one peer.
 
-    ``boot`` and ``version`` come from the peer, and identify the copy that it already has.
+    The peer supplies ``boot`` and ``version`` to say what it already knows: the interest of the process run ``boot``,
+    up to that version.
     """
 
     __slots__ = ("_all", "_begun", "_interest", "told")
@@ -112,7 +129,10 @@ class InterestCursor:
 
     @property
     def done(self) -> bool:
-        """Whether the peer is up to date. At least one record is always sent, even if nothing has changed."""
+        """Whether everything has been sent to the peer.
+
+        This is False until the first record has been produced, so that the peer gets one even if nothing has changed.
+        """
         return self._begun and self._all is None and self.told == self._interest.version
 
     def next(self, limit: int = STEP) -> tuple[int, list[Change], bool]:

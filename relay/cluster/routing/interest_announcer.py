@@ -1,7 +1,7 @@
 """Announces this node's interest (its channels, users and procedures) to peers, and waits for their acknowledgements.
 
 Each change increments a version number. A caller can wait until every reachable peer has acknowledged that version. The
-wait lasts at most ``told_s`` seconds.
+wait lasts at most ``MessageOptions.told_s`` seconds.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class InterestAnnouncer:
             self._peers.post.flush_later()
 
     def when_told(self, function: Callable[[], object]) -> None:
-        """Call ``function`` once all peers have acknowledged the current interest, or after ``told_s``."""
+        """Call ``function`` once all peers have acknowledged the current interest, or when the wait times out."""
         version = self._interest.version
         if self._peers.min_acked_version() >= version:
             function()
@@ -89,8 +89,8 @@ class InterestAnnouncer:
     def expect(self, realm: str, user: str, function: Callable[[Callable[[], None]], object]) -> None:
         """Announce ``user`` to the peers in advance, before a new session of that user starts.
 
-        ``function(over)`` is called once the peers have acknowledged the announcement, or the wait times out. The
-        caller must call ``over()`` when it no longer needs the announcement.
+        ``function(over)`` is called once the peers have acknowledged the announcement, or the wait times out. ``over``
+        is a function that the caller must call when it no longer needs the announcement.
         """
         key = (USER, realm, user)
         self._expected[key] += 1

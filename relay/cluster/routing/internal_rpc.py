@@ -1,12 +1,15 @@
-"""Requests that workers or nodes make of each other on their own behalf.
+"""RPC between relay's own processes (workers or nodes), for requests that do not come from clients.
 
 ::
 
     request(who, what, content) ─▶ the handler registered there ─▶ answer ─▶ done(result, error)
-    notify(who, what, content) ─▶ the same, without an answer
+    notify(who, what, content) ─▶ the handler registered there, whose answer is discarded
 
-They use the same links as clients' messages, so the two stay in order. A request that was never sent fails with the
-outcome ``not_done``. If the link is lost or the caller stops waiting, the outcome is ``unknown``.
+These requests use the same links as the messages of clients, so requests and messages arrive in the order in which they
+were sent.
+
+If a request fails, the error's ``outcome`` says whether it may have been executed. The outcome is ``not_done`` if the
+request was never sent. It is ``unknown`` if the link was lost or the caller stopped waiting.
 """
 
 from __future__ import annotations
@@ -53,11 +56,14 @@ class _RpcRequest(TrackedRequest, msgspec.Struct, eq=False):
 
 
 class InternalRpc:
-    """Sends and serves internal requests. ``who`` identifies a process: by default, a worker, counting from 0.
+    """Sends and serves internal requests.
+
+    The methods identify a process by a number called ``who``. By default, this is the index of a worker, starting at 0.
 
     Args:
         node_of: Converts a ``who`` to that process's node number on the links.
-        who_is: Converts a node number to a ``who``, or to a negative number if the process does not take part.
+        who_is: Converts a node number to a ``who``. It returns a negative number for a process that does not use this
+            RPC channel.
         ops: The record types of requests and responses.
         early: Whether to buffer records for a process that has no link yet. If False, requests to it fail at once.
     """

@@ -41,12 +41,15 @@ from relay.wire.names import is_pattern
 
 REALMS_KNOWN_MAX: Final = 10_000
 NOTHING: Final = Message(0)
-"""An empty message, for records whose target carries all the information."""
+"""An empty message, used in records whose ``target`` field carries all the information."""
 
 
 @implementer(IRemoteNodes)
 class RemoteNodes:
-    """The core's interface to the other nodes. ``node`` is this node's number; sets of nodes are bitmasks."""
+    """The interface through which the local message router (the core) sends to other nodes.
+
+    ``node`` is this node's number. A set of nodes is represented as a bitmask, with one bit for each peer.
+    """
 
     def __init__(
         self,
@@ -116,7 +119,10 @@ class RemoteNodes:
         return self._directory.groups > 0
 
     def groups(self, realm: str, name: str) -> dict[str, tuple[int, ...]]:
-        """Return the shared subscriptions that match the channel ``name``, each with a bitmask of its nodes."""
+        """Return the shared subscriptions on other nodes that match the channel ``name``.
+
+        The result maps each subscription to the nodes that have subscribers, each given as a one-bit mask.
+        """
         table = self._directory.places.get(realm)
         found: dict[str, tuple[int, ...]] = {}
         for group, bit in () if table is None else table.groups.match(name):
@@ -185,7 +191,10 @@ class RemoteNodes:
     def pull(
         self, node: int, realm: str, target: Target, message: Message, sender: Any, on_reply: Callable[..., object]
     ) -> Callable[..., None]:
-        """Send a call to ``node``, a one-bit mask. ``on_reply`` gets each reply, or None if the node is lost."""
+        """Send an RPC call to the node whose bit is set in ``node``.
+
+        ``on_reply`` is called with each reply, or with None if the node is lost.
+        """
         (peer,) = self._peers.of(node & -node)
         if peer.busy:
             self.backpressure.has_room(peer, message, b"", sender)  # only pauses the sender; calls are never dropped
@@ -216,7 +225,10 @@ class RemoteNodes:
     def call_route(
         self, node: int, realm: str, target: Target, sender: Any, plan: object, fields: Fields | None, is_only: bool
     ) -> CallRoute:
-        """Return the route that ``pull`` would use. The last three arguments are stored in the result."""
+        """Return the route that ``pull`` would use.
+
+        ``plan``, ``fields`` and ``is_only`` are stored unchanged in the result, for use by the C fast path.
+        """
         (peer,) = self._peers.of(node)
         load = node, self.providers.key_of(realm, target.name)
         send = partial(self._send_calls, peer, load, sender)
@@ -226,7 +238,10 @@ class RemoteNodes:
         )  # fmt: skip
 
     def await_counts(self, nodes: int, done: Done) -> int:
-        """Start waiting for the delivery counts of a record for ``nodes``, and return the number that it must have."""
+        """Prepare to receive delivery counts from ``nodes`` for a record that the caller is about to send.
+
+        Return the request number that the caller must put in the record.
+        """
         number = self.queries.next_number()
         self.queries.begin(number, nodes, lambda found: done(_tally(found)))
         return number
@@ -307,7 +322,7 @@ class RemoteNodes:
         self._announcements.set((SESSION, "", session), HERE, here)
 
     def knows(self, what: str) -> bool:
-        """Return whether all usable peers support the feature ``what``."""
+        """Return whether all reachable peers support the feature ``what``."""
         others = self._peers.of(self._peers.usable)
         return all(each.about is not None and what in each.about.knows for each in others)
 

@@ -1,4 +1,6 @@
-"""Peer nodes as message routing sees them: their links, their outgoing records and what each side knows of the other.
+"""Tracks the peer nodes for message routing: their links, their queued records and what each side knows of the other.
+
+A peer is *usable* while messages can be sent to it. The names in capitals below are record types (see ``codec``).
 
 ::
 
@@ -44,9 +46,9 @@ from relay.interfaces import IRaftReceiver, IRaftTransport
 
 CHECK_INTERVAL_S: Final = 1.0
 PAUSE_S: Final = 1.5
-"""If a periodic check runs this much too late, the process is assumed to have been paused."""
+"""If a periodic check runs more than this many seconds late, the process is assumed to have been suspended."""
 AFTER_PAUSE_S: Final = 1.0
-"""How long after a pause the node may still be reading what arrived during it."""
+"""The time that a process may need after a suspension to read the data that arrived while it was suspended."""
 SILENCE_S: Final = 0.1
 ALIVE: Final = bytes((BATCH,))
 """The heartbeat: a frame without records, sent once a second."""
@@ -69,12 +71,16 @@ class MessageOptions:
 
     @property
     def link_frame_bytes_max(self) -> int:
-        """The largest frame on a link. A forwarded frame is prefixed with its path."""
+        """The maximum size of a frame on a link, including the header that multi-hop forwarding adds."""
         return self.frame_bytes_max + PASSED_BYTES_MAX
 
     @property
     def room(self) -> int:
-        """A link's buffer size in bytes, with space for interest and answers that are queued after messages."""
+        """The size of a link's send buffer, in bytes.
+
+        It is larger than ``queue_bytes_max``, so that interest changes and answers still fit when client messages have
+        filled their share.
+        """
         return 2 * self.queue_bytes_max + self.frame_bytes_max
 
 
@@ -129,7 +135,8 @@ class PeerNode:
     def sent_after(self) -> float:
         """The earliest time at which the latest frame is likely to have been sent.
 
-        The frames that end a silence may be the backlog of a stalled link.
+        This is normally the time at which the frame arrived. However, frames that arrive just after a period of silence
+        may have been held up by a stalled link. For those frames, it is the time at which the silence began.
         """
         began, ended = self.silence
         return began if self.heard_at - ended < SILENCE_S else self.heard_at
@@ -144,27 +151,30 @@ OnBatch = Callable[[PeerNode, bytes], object]
 
 
 class PeerObserver(Protocol):
-    """Is notified when the state of a peer node changes."""
+    """The interface of an object that is notified when the state of a peer node changes."""
 
     def told(self) -> None:
         """Called when a peer may have acknowledged more of this node's interest changes."""
 
     def usable(self, peer: PeerNode) -> None:
-        """Messages can be sent to a peer from now on."""
+        """Called when it becomes possible to send messages to a peer."""
 
     def gone(self, peer: PeerNode) -> None:
-        """A peer is no longer usable."""
+        """Called when messages can no longer be sent to a peer."""
 
     def back(self, peer: PeerNode) -> None:
-        """A peer is usable, for the first time or again, and has sent its interest."""
+        """Called when a new or returning peer has become usable and has sent its interest."""
 
     def forgotten(self, peer: PeerNode) -> None:
-        """A peer has restarted, or has been lost for longer than ``forget_s``."""
+        """Called when a peer has restarted, or has been lost for longer than ``forget_s``."""
 
 
 @implementer(IRaftReceiver)
 class PeerNodes:
-    """Tracks the peer nodes and runs the handshake with each. ``about(link)`` builds this node's introduction."""
+    """Tracks the peer nodes and runs the handshake with each.
+
+    ``about(link)`` builds the ``PeerInfo`` with which this node introduces itself on a new link.
+    """
 
     def __init__(
         self,
@@ -230,12 +240,15 @@ class PeerNodes:
         return 0
 
     def was_paused(self) -> bool:
-        """Return whether this process has just continued after a pause, during which its peers may have moved on."""
+        """Return whether this process has just resumed after being suspended.
+
+        If it has, its knowledge of the other nodes may be out of date.
+        """
         now = self._clock.seconds()
         return now - self._checked_at > CHECK_INTERVAL_S + PAUSE_S or now < self._woke_at + AFTER_PAUSE_S
 
     def forget_pauses(self) -> None:
-        """Make ``was_paused`` ignore everything before now."""
+        """Make ``was_paused`` ignore any suspension that happened before this call."""
         self._checked_at, self._woke_at = math.inf, -math.inf
 
     def min_acked_version(self) -> int:
@@ -267,7 +280,8 @@ class PeerNodes:
     def unreachable(self, node: int) -> None:
         """Ignore a refused connection.
 
-        The node is treated like any other whose link was lost, because its clients may soon reconnect to another node.
+        A node that refuses connections has probably died, but it is not forgotten any sooner than a node whose link was
+        merely lost. Its clients may soon reconnect to another node.
         """
 
     def received(self, node: int, frame: bytes) -> None:
@@ -307,7 +321,10 @@ class PeerNodes:
             self.post.send(peer, plain_record(INTEREST_ACK, peer.known_so_far, BEGIN))
 
     def ack_received(self, peer: PeerNode, ack: InterestAck, begin: bool) -> None:
-        """Handle a peer's acknowledgement of our interest. With ``begin``, start sending from that version."""
+        """Handle a peer's acknowledgement of this node's interest.
+
+        If ``begin`` is true, the link is new, and the peer is asking for all changes after the acknowledged version.
+        """
         if not peer.up or ack.link != peer.link:
             return  # It refers to an earlier link.
         if begin:

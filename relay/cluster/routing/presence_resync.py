@@ -1,11 +1,13 @@
 """Resynchronizes remote presence when join or leave events may have been missed.
 
-This node asks a peer again for the members of a watched channel in three cases: the peer has returned, it was too slow
-to answer a watcher's request for the member list, or it was too slow to acknowledge the watch.
-``RemotePresence.compare`` then reports the differences to the watchers.
+A *watcher* is a local client that wants to know who joins and leaves a channel. This node asks a peer again for the
+members of a watched channel in three cases. The peer may have returned after being lost. It may have been too slow to
+answer a watcher's request for the member list. Or it may have been too slow to acknowledge that the channel is watched.
+``RemotePresence.compare`` then reports any differences to the watchers.
 
 These queries have no deadline. If the link is lost before the response arrives, the peer is queried again when it
-returns. At most one query per node and channel is in flight. Requests made meanwhile are merged into one follow-up.
+returns. At most one query per node and channel is in flight. If further resynchronizations are requested during that
+time, a single follow-up query serves them all.
 """
 
 from __future__ import annotations
@@ -30,11 +32,14 @@ class PresenceResync:
         """For each node, the channels being queried and whether each needs a follow-up query."""
 
     def waits_for(self, node: int) -> bool:
-        """Return whether a query to ``node`` is pending, so that some of its members may be unknown."""
+        """Return whether a query to ``node`` is pending.
+
+        While one is, some of that node's members may be unknown here.
+        """
         return node in self._open
 
     def begin(self, nodes: int, realm: str, name: str) -> None:
-        """Query the usable nodes in ``nodes`` for a channel's members, if it is watched here."""
+        """Ask the reachable nodes in ``nodes`` for a channel's members. Do nothing if no local client watches it."""
         peers = self._peers
         for each in peers.of(nodes & peers.usable) if self._presence.watches(realm, name) else ():
             bit = each.known.bit

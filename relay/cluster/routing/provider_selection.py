@@ -1,12 +1,12 @@
 """Load balancing for RPC calls: chooses the node that serves a call, according to the procedure's policy.
 
     single         the node that has the provider
-    round_robin    each node in turn, in proportion to its providers
-    weighted       each node in turn, in proportion to its providers' weights
-    random         a random node, weighted by its providers
-    least_pending  of two random nodes, the one with fewer of our calls in flight per provider
+    round_robin    each node in turn, in proportion to its number of providers
+    weighted       each node in turn, in proportion to the total weight of its providers
+    random         a random node, weighted by its number of providers
+    least_pending  the less loaded of two random nodes, measured by this node's calls in flight per provider
     first, last    the node whose provider registered first or last, by the nodes' clocks
-    sticky         by a consistent hash of the ordering key, which gives the same result on every node
+    sticky         the node selected by a consistent hash of the call's ordering key, so all callers agree
 
 The chosen node then applies the same policy to its own providers. A literal name takes precedence over a pattern, and a
 narrower pattern over a wider one, regardless of which node has them.
@@ -28,7 +28,7 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 HERE: Final = 0
-"""Represents this node in a node bitmask."""
+"""The value that stands for this node, which has no bit of its own in a bitmask of nodes."""
 TURNS_KNOWN_MAX: Final = 10_000
 """The maximum number of procedures with round-robin state."""
 
@@ -81,7 +81,10 @@ class ProviderSelector:
         return self._best(table, name, 0)[0]
 
     def candidates(self, realm: str, name: str) -> int:
-        """Return a bitmask of the other nodes that ``choose`` considers for a call without a label or key."""
+        """Return a bitmask of the other nodes that ``choose`` considers for a plain call.
+
+        A plain call is one that has neither a label nor an ordering key.
+        """
         table = self._directory.places.get(realm)
         if table is None:
             return 0
@@ -92,7 +95,8 @@ class ProviderSelector:
         """Return the node to call, as a one-bit mask, or 0 to handle the call locally.
 
         Args:
-            own: The key, weight and in-flight calls of the best local match, if any.
+            own: The best matching procedure on this node, or None if there is none. It is a tuple of the procedure's
+                key, its weight and its number of calls in flight.
             passed: Bitmask of nodes to skip because they reported having no provider.
         """
         table = self._directory.places.get(realm)
@@ -132,7 +136,10 @@ class ProviderSelector:
                 return self._next((realm, best), shares)
 
     def _narrowed(self, table: RealmDirectory, best: str, own: tuple[str, int, int] | None, message: Message) -> str:
-        """Narrow a procedure key by ordering key or label, like ``relay.core.rpc.load_balancing.narrowed``."""
+        """Return the variant of the procedure key ``best`` that matches the call's ordering key or label.
+
+        ``relay.core.rpc.load_balancing.narrowed`` does the same for local providers.
+        """
         key, label = message.get(kinds.ORDERING_KEY), message.get(kinds.LABEL)
         if key is not None and message.get(kinds.PROVIDER) is None:
             bound = variant(BOUND, key, best)

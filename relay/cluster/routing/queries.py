@@ -1,7 +1,8 @@
 """Queries that go to several peer nodes at once, and the collection of their answers.
 
-A query has the same number on every link that it is sent on. Each node answers with counts (sessions addressed and
-reached), a value or an error. A node that is lost or does not answer in time is counted as ``unsure``.
+A query has the same number on every link that it is sent on. Each node answers with a value, an error or delivery
+counts. The counts say how many sessions a message addressed on that node, and how many it reached. A node that is lost
+or does not answer in time is counted as ``unsure``, because it may or may not have acted on the query.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from relay.util.timer_wheel import TimerWheel
 OnAnswer = Callable[[int, Any], object]
 
 SWEEPS_PER_TIMEOUT: Final = 5
-"""The number of periodic checks (sweeps) per timeout.
+"""The number of checks for expired queries ("sweeps") that run during one timeout period.
 
 Deadlines are counted in sweeps, so that starting a query does not have to read the clock.
 """
@@ -45,7 +46,7 @@ class PendingQuery(TrackedRequest, msgspec.Struct, eq=False):
     answers: dict[int, Any] = msgspec.field(default_factory=dict)
 
     def lose_node(self, node: int) -> bool:
-        """Stop waiting for the node with this bit, and return whether it was the last one."""
+        """Stop waiting for ``node``, a one-bit mask. Return True if it was the last node that had not answered."""
         if not self.waiting & node:
             return False
         self.waiting &= ~node
@@ -54,7 +55,7 @@ class PendingQuery(TrackedRequest, msgspec.Struct, eq=False):
 
 
 class PendingQueries:
-    """This node's unfinished queries. They time out after ``timeout_s``, give or take a fifth.
+    """This node's unfinished queries. Each times out after about ``timeout_s`` seconds (within 20%).
 
     Attributes:
         unsure: The total number of answers that never arrived.
@@ -103,7 +104,7 @@ class PendingQueries:
             self._stop_waiting(number, query, bit)
 
     def answered(self, bit: int, number: int, answer: Any) -> None:
-        """Record a value or a ``RelayError`` from the node ``bit``."""
+        """Record a node's answer, which is a value or a ``RelayError``. ``bit`` identifies the node."""
         query = self._pending.get(number)
         if query is None or not query.waiting & bit:
             return

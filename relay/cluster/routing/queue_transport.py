@@ -1,13 +1,14 @@
 """Carries queue requests and their answers between nodes.
 
-This is ``IQueueRouting`` without the lookup of a queue's leader, which subclasses add. Pending requests are tracked by
-``LeaderRequests``, because a request outlives the link when it is retried at a new leader.
+Each queue is run by one node, its *leader*. ``QueueTransport`` implements all of ``IQueueRouting`` except finding that
+leader, which is left to subclasses. It does not track pending requests, because a request that is retried at a new
+leader outlives the link on which it was first sent. ``LeaderRequests`` tracks them instead.
 
-Queues rely on one guarantee: either a record arrives, in order, or both nodes learn that they have lost each other.
-A link alone does not guarantee that, so there is a backlog for each peer node::
+Queues rely on one guarantee: either a record arrives, in order, or both nodes learn that they have lost contact. A link
+alone does not guarantee that. When the link to a peer is congested, records therefore wait in a backlog for that peer.
 
-    the link is congested ─▶ records wait in the backlog ── too many ──▶ dropped ─┐
-    the node was declared lost for its silence, but its link is still up ─────────┴─▶ ``RESET`` precedes the next record
+In two cases, this node treats a peer as lost although the link is still up: the backlog has overflowed, or the peer has
+been silent for too long. The peer cannot notice this by itself, so this node sends ``RESET`` before the next record.
 """
 
 from __future__ import annotations
@@ -38,13 +39,19 @@ With the default settings, this comes to twice ``queue_limits.pending_bytes_max`
 """
 NO_SESSION: Final = "-"
 RESET: Final = message_record(b"-", Message(kinds.UNCONSUME), NO_SESSION.encode(), 0, QUEUE_TELL)
-"""Says that the sender has dropped the receiver's requests and consumers. Earlier versions ignore it."""
+"""A record that tells a peer that this node has dropped all of the peer's requests and consumers.
+
+Earlier releases ignore it.
+"""
 
 _REQUEST: Final = msgspec.msgpack.Decoder(QueueRequest)
 
 
 class _Backlog:
-    """Records waiting for one node. Once one is dropped the backlog is ``broken``, and no later record may follow."""
+    """The records that are waiting to be sent to one node.
+
+    If a record has to be dropped, the backlog is marked as ``broken``, and all later records are dropped too.
+    """
 
     __slots__ = ("broken", "records", "retry_scheduled", "size")
 
@@ -69,7 +76,11 @@ class QueueTransport:
         self._backlogs: dict[int, _Backlog] = {}
 
     def use(self, host: QueueLeader, clients: QueueProxy, wheel: TimerWheel) -> None:
-        """Connect ``host``, which runs the queues that this node leads, and ``clients``, which serves its sessions."""
+        """Attach the objects that handle incoming queue records.
+
+        ``host`` runs the queues that this node leads. ``clients`` makes queue requests on behalf of this node's
+        sessions.
+        """
         self._host, self._clients, self._wheel = host, clients, wheel
         self._exchange.arrivals.share_queues(self._request_received, self._answer_received)
         self._exchange.follow(self._node_lost, self._node_back)
@@ -115,7 +126,8 @@ class QueueTransport:
     def _has_room(self, peer: PeerNode) -> bool:
         """Return whether the link has space for a queue record.
 
-        Events never fill a link beyond the limit used here, so they cannot starve queue traffic.
+        Published events are dropped before they would fill the link beyond this limit, so they cannot starve queue
+        traffic.
         """
         return self._peers.post.waiting_bytes(peer) <= self._peers.options.queue_bytes_max
 

@@ -1,4 +1,4 @@
-"""RPC calls (pulls) between nodes.
+"""Carries RPC calls, which the wire protocol names "pulls", between nodes.
 
 ::
 
@@ -8,9 +8,10 @@
     next part, or cancellation ───── FURTHER ─────────▶ ``further_received``
 
 The calling node numbers each call. A call is pending until its last reply, an error, a cancellation or the loss of the
-other node. It has no deadline here: the core times calls out and cancels them.
+other node. This module sets no deadlines. The local message router (the core) cancels a call that takes too long.
 
-The C fast path does the same for plain calls and their final replies, on the same tables (``relay.interfaces.links``).
+The C fast path also handles simple calls and their final replies. It shares the tables of pending calls with this
+module (see ``relay.interfaces.links``).
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from relay.wire.message import Message
 
 
 class PeerLink(NodeLink):
-    """The ``NodeLink`` of a peer node."""
+    """Implements ``NodeLink`` for one peer: sends it replies, delivery counts and the later parts of calls."""
 
     __slots__ = ("_batcher", "_source", "peer")
 
@@ -60,7 +61,11 @@ class PeerLink(NodeLink):
         self._batcher.send(self.peer, message_record(NO_REALM, reply, b"", number, REPLY))
 
     def send_counts(self, counts: list[tuple[int, int, int]], are_events: bool) -> None:
-        """Acknowledge pushes or events. Each item is a record's number, and the sessions addressed and reached."""
+        """Acknowledge pushes or events that the peer sent.
+
+        Each item of ``counts`` holds a record's number, the number of sessions that it addressed, and the number that
+        it reached.
+        """
         when_stored = self._source.when_stored
         if are_events and when_stored is not None and any(reached for _, _, reached in counts):
             # A persistent session counts as reached only once the message is safely stored.
@@ -71,7 +76,10 @@ class PeerLink(NodeLink):
 
 
 class RemoteCalls:
-    """Sends this node's calls to peer nodes, and serves theirs. It keeps the counts in ``in_flight`` up to date."""
+    """Sends this node's calls to peer nodes, and serves the calls that they send.
+
+    It also updates ``in_flight``, which counts the unanswered outgoing calls for each node and procedure.
+    """
 
     def __init__(self, local: ILocalNode, batcher: RecordBatcher, in_flight: Counter[LoadKey]) -> None:
         self._local = local
@@ -151,7 +159,7 @@ class RemoteCalls:
 
 
 def _end(call: OutgoingCall) -> OnReply:
-    """Stop counting a call that has been removed from the table, and return its callback."""
+    """Subtract a finished call from the count of calls in flight, and return its reply callback."""
     in_flight = call.link.in_flight
     in_flight[call.load] -= 1
     if not in_flight[call.load]:
@@ -162,4 +170,4 @@ def _end(call: OutgoingCall) -> OnReply:
 
 
 def _ignore(part: Message | None = None) -> None:
-    """Do nothing, as the handler of an incoming call that is still starting, or has ended."""
+    """Do nothing. This is the placeholder handler for an incoming call that is still starting or has ended."""

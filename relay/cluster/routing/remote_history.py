@@ -2,8 +2,10 @@
 
     append ─▶ the hosting process ─▶ its store ─▶ sent to every process with subscribers, then ``done``
 
-Worker 0 hosts it for the other workers, and a Raft leader for the other nodes. All processes thus see one order and one
-epoch, even for an in-memory history. ``RemoteHistory`` is the client and ``HistoryServer`` is the host.
+Within a node, worker 0 hosts the history for the other workers. In a cluster, a Raft leader hosts it for the other
+nodes. Because there is a single host, all processes see the same order of publications and the same epoch (the ID of
+the history), even if the history is kept only in memory. ``RemoteHistory`` is the client and ``HistoryServer`` is the
+host.
 """
 
 from __future__ import annotations
@@ -22,9 +24,9 @@ from relay.interfaces import ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication, Retention
 
 PIECE_BYTES: Final = 1_048_576
-"""The size limit of one append request, which always holds at least one publication."""
+"""The size limit of one append request. A publication that exceeds the limit is sent in a request of its own."""
 READ_BYTES_MAX: Final = 2_097_152
-"""The size limit of one page. A reader that has not reached the end requests another."""
+"""The size limit of one response to a read. A reader that needs more sends another request."""
 
 Row = tuple[str, str, bytes, int, Retention, int, str, int, bool, int]
 """The wire form of a ``HistoryAppend``."""
@@ -48,7 +50,7 @@ class PageRow(NamedTuple):
 
 
 class HistoryStore(Protocol):
-    """The structural type of ``IHistory``."""
+    """The methods of ``IHistory`` that this module uses, as a ``Protocol`` for the type checker."""
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
@@ -124,7 +126,10 @@ def rows_of(piece: Sequence[HistoryAppend]) -> list[Row]:
 
 
 def take_stored(piece: Sequence[HistoryAppend], found: list[Stored] | None, error: RelayError | None) -> None:
-    """Copy the results, or the request's error, into the appends."""
+    """Record the outcome of a request in each ``HistoryAppend`` of ``piece``.
+
+    ``found`` holds one result for each append. If it is None, the whole request failed with ``error``.
+    """
     for at, each in enumerate(piece):
         if found is None:
             each.error = error

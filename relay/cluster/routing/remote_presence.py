@@ -1,11 +1,11 @@
-"""A local cache of the members on other nodes, for channels whose presence is watched on this node.
+"""Caches the channel members that are on other nodes, for each channel whose presence a local client watches.
 
-A node sends its member lists and its ``joined`` and ``left`` events in a single ordered stream. The cache is therefore
-always the last list with all later events applied. A new watcher gets its list from the cache, so it misses no event
-that arrived while it was waiting.
+A node sends its member lists and its ``joined`` and ``left`` events in a single ordered stream. The cache can therefore
+hold the latest list with all later events applied to it. A client that starts to watch a channel gets the member list
+from the cache. That list includes the effect of any event that arrived while the client was waiting.
 
-When a node dies, this module generates the ``left`` events for its members. Beyond ``members_max``, members are only
-counted.
+When a node dies, this module generates the ``left`` events for its members. The cache holds at most ``members_max``
+members. Any further members are counted but not stored.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class RemoteMembers:
 
     @property
     def found(self) -> Members:
-        """The list that the node would return now."""
+        """The node's current member list, reconstructed from the cache."""
         return Members(len(self.members) + self.more, tuple(self.members.values()))
 
 
@@ -95,7 +95,8 @@ class RemotePresence:
     def changed(self, node: int, realm: str, message: Message, moved: bool = False) -> bool:
         """Apply a ``joined`` or ``left`` event from ``node``, and return whether to pass it on to watchers.
 
-        It is not passed on if the member is also on another node. ``moved`` marks an event caused by a migration.
+        The event is not passed on if the member is also listed on another node, as happens while its session migrates.
+        ``moved`` is true if a session migration caused the event.
         """
         try:
             member = as_kept(read(message, Member))

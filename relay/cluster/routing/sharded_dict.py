@@ -1,8 +1,8 @@
 """A mapping from keys to bitmasks that avoids long resizing pauses.
 
-A dict copies itself when it is full, which takes 4 ms at 87,000 keys, and tables with the same keys all do so at once.
-A large table is therefore split into ``PARTS`` dicts that resize at different times. A small table is a single dict, in
-insertion order.
+A dict copies all of its entries when it grows, which takes 4 ms at 87,000 keys. Dicts that hold the same keys all grow
+at the same moment, so their pauses add up. This class therefore splits a large table into ``PARTS`` smaller dicts
+(shards), which grow at different times. A small table is kept in a single dict, in insertion order.
 """
 
 from __future__ import annotations
@@ -14,7 +14,11 @@ from typing import Final, Generic, TypeVar
 WHOLE_MAX: Final = 1024
 """The size above which a table is split. Splitting this many keys takes 0.2 ms."""
 PARTS: Final = 31
-"""A prime, so that the keys in a shard do not share the low hash bits that a dict uses for lookup."""
+"""The number of shards.
+
+A dict looks keys up by the low bits of their hashes. The number is prime so that the keys in one shard do not all have
+the same low bits.
+"""
 
 K = TypeVar("K", bound=Hashable)
 
@@ -46,7 +50,10 @@ class ShardedBitmaskDict(Generic[K]):
         return parts[hash(key) % len(parts)].get(key, 0)
 
     def put(self, key: K, bits: int, of: int = -1) -> int:
-        """Replace the bits in the mask ``of`` with ``bits``, and return the previous value of ``key``."""
+        """Update the value of ``key``, and return its previous value.
+
+        The bits in the mask ``of`` (by default, all bits) are cleared, and then ``bits`` are set.
+        """
         parts = self._parts
         part = parts[hash(key) % len(parts)]
         before = part.get(key, 0)

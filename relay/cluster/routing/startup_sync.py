@@ -1,10 +1,11 @@
 """Makes a starting node wait for its peers before it serves clients.
 
-Until then, it could not find a session that a client wants to resume, and its clients' messages would not reach other
-nodes. The wait ends when messages flow to and from every peer, and the sessions that were migrating have arrived.
+Without this wait, the node could not find a session that a client wants to resume, and the messages of its clients
+would not reach other nodes. The wait ends when messages flow to and from every peer, and the sessions that were
+migrating have arrived.
 
-Silent peers time out sooner than slow ones. Time in which this node is busy with its own start-up does not count
-against them.
+The wait has a timeout, which is shorter for a peer that sends nothing than for a peer that is merely slow. Time that
+this node spends busy with its own start-up does not count towards the timeout.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ log = Logger(namespace="relay.cluster.messages.meeting")
 
 LOOK_S: Final = 0.01
 LATE_S: Final = 0.1
-"""The most time that a single poll counts towards the timeout.
+"""The maximum number of seconds that the interval between two polls can add to the measured waiting time.
 
-A longer gap between polls means that this node was too busy to receive, which must not count against its peers.
+A longer interval means that this node was too busy to receive anything, which is not the fault of its peers.
 """
 SLOW_TIMES: Final = 3
 """The timeout for a peer that is sending data, as a multiple of the timeout for a silent peer."""
@@ -37,10 +38,11 @@ class StartupSync:
     """Waits for the peer nodes at start-up.
 
     Args:
-        ask: Asks the peers to report when their incoming migrations are complete. Returns the number of peers.
+        ask: Asks each peer to respond once the sessions that are migrating to it have arrived. It returns the number of
+            peers that were asked.
 
     Attributes:
-        over: Whether clients may be served. It is True until ``begin`` is called.
+        over: Whether the wait is over, so that clients may be served. It is also True before ``begin`` is called.
     """
 
     def __init__(self, peers: PeerNodes, clock: IReactorTime, ask: Callable[[Done], int]) -> None:

@@ -4,19 +4,21 @@
 
     worker 2 ─ Unix socket ─▶ worker 0 ══ the node's link ══▶ worker 0 ─ Unix socket ─▶ worker 1        whole frames
 
-The routing layer sees every process as a node, numbered by ``relay.wire.internode.process_of``. Worker 0 reports its
-workers to other nodes, and the reachable processes to its workers.
+Only worker 0 of each node has links to other nodes, so it forwards the frames of the other workers. The routing layer
+treats every process as a node of its own, with a number from ``relay.wire.internode.process_of``. Worker 0 tells the
+other nodes which local workers exist, and tells the local workers which remote processes they can reach.
 
 A *way* is a virtual link to a remote process. It gets a new number whenever a frame may have been lost, and frames with
 an old number are dropped. This preserves the guarantee of a link: if a frame is lost, so are all later ones, and the
 sender is notified.
 
-Each of these records has a frame of its own:
+This module uses three record types, each sent in a frame of its own. An *incarnation* is a number that changes when a
+worker reconnects to worker 0, or when a frame for that worker is lost.
 
     CREW    MessagePack ``[[worker, incarnation, queued bytes]…]``, sent to other nodes at least once a second.
     WAYS    MessagePack ``[[process, way, queued bytes]…]``, sent to the local workers.
-    HANDED  ``from u64 · to u64 · u32`` and a frame. The u32 is the way's number on the hop to worker 0, and the
-            destination's incarnation after that.
+    HANDED  ``from u64 · to u64 · u32`` and a frame. From the sender to its own worker 0, the u32 is the number of the
+            way. On the remaining hops, it is the incarnation of the destination.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ POLL_INTERVAL_S: Final = 1.0
 BUSY_S: Final = 0.02
 """The interval between reports of queue sizes while data is queued."""
 SILENT_S: Final = 5.0
-"""A node's workers are considered lost if it has not listed them for this long."""
+"""The workers of another node are considered lost if that node has sent no CREW record for this many seconds."""
 NUMBERS: Final = 1 << 32
 OP_AT: Final = 5
 CONTENT_AT: Final = 7
@@ -103,8 +105,9 @@ class PrimaryWorkerTransport:
     """The transport of worker 0, or of a node's only process. It forwards frames between workers and other nodes.
 
     Args:
-        outer: The links to other nodes. Their receiver must be ``nodes``.
-        first: The initial way number, which must differ after each restart.
+        outer: The transport that links this node to other nodes. The caller must make this object's ``nodes`` attribute
+            the receiver of that transport.
+        first: The number from which virtual links are numbered. It must be different after each restart.
     """
 
     def __init__(self, node: int, outer: IRaftTransport, clock: IReactorTime, first: int) -> None:
@@ -122,8 +125,10 @@ class PrimaryWorkerTransport:
         self._incarnations: dict[int, int] = {}
         """The linked local workers, each with a number that identifies its incarnation."""
         self._ways: dict[int, tuple[int, int, int]] = {}
-        """The virtual link to each remote process: its number, and the node link and process incarnation that it
-        depends on.
+        """The virtual link to each remote process.
+
+        Each value holds the number of the virtual link, the number of the link to the process's node, and the
+        incarnation of the process.
         """
         self._told: Table = {}
         self._crew: Table = {}
@@ -137,7 +142,10 @@ class PrimaryWorkerTransport:
         self._poll()
 
     def join(self, inner: IRaftTransport) -> IRaftReceiver:
-        """Attach the links to the local workers, numbered 2, 3, …, and return the receiver for them."""
+        """Attach ``inner``, the transport to the local workers, and return the object that must be its receiver.
+
+        On that transport, worker 1 has the node number 2, worker 2 has the number 3, and so on.
+        """
         self._inner = inner
         return self.workers
 
@@ -291,7 +299,8 @@ class SecondaryWorkerTransport:
     """The transport of a worker other than worker 0. It reaches other nodes through worker 0.
 
     Args:
-        inner: The links to the local workers, on which worker 0 is number 1. Their receiver must be ``workers``.
+        inner: The transport to the other local workers, on which worker 0 has the node number 1. The caller must make
+            this object's ``workers`` attribute the receiver of that transport.
     """
 
     def __init__(self, node: int, inner: IRaftTransport) -> None:
@@ -307,7 +316,7 @@ class SecondaryWorkerTransport:
         self._upper = upper
 
     def expected(self) -> list[int]:
-        """Return worker 0 and the remote processes that it has listed."""
+        """Return the process numbers of worker 0 and of every remote process that worker 0 can reach."""
         return [self._node, *self._ways]
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:

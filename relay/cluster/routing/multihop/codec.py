@@ -1,14 +1,17 @@
 """The wire format of multi-hop routing.
 
-Each frame holds one record, which nodes without multi-hop support skip. A *way* is one numbered use of a path; see
-``router``.
+Each frame holds one record. Nodes that do not support multi-hop routing skip these records.
 
-    64  PROBE   MessagePack ``LinkProbe``. Sent once a second on every direct link, and at the start of a direct way.
-    65  ECHO    MessagePack: the timestamp of the probe.
+A *way* is a virtual link from one node to another, along a fixed path. Each new way gets a higher number. See
+``router`` for details.
+
+    64  PROBE   MessagePack ``LinkProbe``. It is sent once a second on every direct link, and whenever a new way starts
+                on that link.
+    65  ECHO    The response to PROBE: the probe's timestamp, as MessagePack.
     66  PATHS   MessagePack ``[PathAdvertisement…]``: the nodes that the sender reaches in one or two hops.
-    67  PASSED  ``boot u64 · way u32 · number u64 · count u8 · nodes, u64 each``, then the forwarded frame. The
-                nodes are the whole path, from origin to destination. With flag 1 there is no frame, and the record
-                notifies the path's last node that its way has lost data.
+    67  PASSED  ``boot u64 · way u32 · number u64 · count u8 · nodes, u64 each``, then the forwarded frame. The nodes
+                are the whole path, from origin to destination. With flag 1, no frame follows. The record then tells the
+                last node in the path that frames were lost on the way that this node was sending on.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ OP_AT: Final = 5
 CONTENT_AT: Final = 7
 HOPS_MAX: Final = 3
 PATHS_MAX: Final = 2048
-"""The limit on advertised paths, which is above the size of the largest mesh."""
+"""The maximum number of paths in a PATHS record. It exceeds the number of nodes in the largest mesh."""
 
 HUB: Final = 1
 """The role of a node to which all other nodes link."""
@@ -51,8 +54,9 @@ class LinkProbe(msgspec.Struct, array_like=True, frozen=True):
     """A periodic probe that measures a direct link.
 
     Attributes:
-        way: The number of the sender's way to the receiver if it uses this link, or 0.
-        begins: Whether this probe starts that way.
+        way: The number of the sender's current virtual link ("way") to the receiver. It is 0 unless that virtual link
+            uses this direct link.
+        begins: Whether this probe is the first frame of that virtual link.
         receiving: Whether the sender is receiving data on the link in the other direction.
         role: 0, ``HUB`` or ``LEAF``.
     """

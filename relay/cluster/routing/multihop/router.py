@@ -1,14 +1,19 @@
-"""Forwards frames through other nodes when there is no direct link, such as after a failure or between two leaves.
+"""Forwards frames through other nodes when there is no direct link to their destination.
+
+A direct link may be missing because it has failed, or because both nodes are *leaves*, which link only to hub nodes.
 
 ::
 
     PeerNodes ── send ─▶ router ── unchanged ───────────────────────────────▶ the direct link
                             └───── PASSED: path, way, number ─▶ one or two other nodes ─▶ its router ─▶ PeerNodes
 
-A *way* is a virtual link over one path. It has the guarantees of a real link: frames arrive in order, and if one is
-lost, so are all later ones. Forwarded frames are numbered. After a gap, the receiver drops the rest and asks the sender
-to start a new way, and it accepts only the newest way. Changing the path looks like a reconnect to the layer above, so
-a path is kept for as long as it is good enough.
+A *way* is a virtual link over one path. It has the guarantees of a real link: frames arrive in order, and if one frame
+is lost, all later frames are lost too. To ensure this, forwarded frames are numbered. When the receiver sees a gap in
+the numbers, it drops all further frames and asks the sender to start a new way. The receiver accepts frames only from
+the sender's newest way.
+
+To ``PeerNodes``, a change of path looks like a lost link followed by a reconnect. A path is therefore kept for as long
+as it is good enough.
 
 A working direct link is always preferred. Otherwise ``shortest_paths`` picks the cheapest path.
 """
@@ -42,7 +47,7 @@ log = Logger(namespace="relay.cluster.messages.routes")
 
 POLL_INTERVAL_S: Final = 1.0
 SOON_S: Final = 0.02
-"""The delay before paths are recomputed, because link changes come in bursts."""
+"""The delay between a link change and the recomputation of paths. It lets a burst of changes be handled together."""
 DIRECT_WAIT_POLLS: Final = 3
 """The number of polls to wait for a direct link before routing around it. Most links recover immediately."""
 FORGET_POLLS: Final = 60
@@ -54,7 +59,8 @@ class MultiHopRouter:
 
     Args:
         address: Returns the address at which a node is dialled, or '' if it is not dialled.
-        passed_bytes_max: Frames of other nodes are dropped when this much is queued for the next link.
+        passed_bytes_max: The queue limit for forwarding. A frame from another node is dropped if this many bytes are
+            already queued on the next link of its path.
         learnt: Called each time before paths are recomputed. It receives a ``PathAdvertisement`` for each direct peer
             and for each of their direct peers, keyed by node number.
     """
@@ -145,7 +151,7 @@ class MultiHopRouter:
         self._decide_soon()
 
     def unlinked(self, node: int) -> None:
-        """End every way that starts with the lost link to ``node``."""
+        """Handle the loss of the direct link to ``node`` by ending every virtual link whose first hop it was."""
         self.peers.setdefault(node, HopPeer()).stands = False
         for other, peer in list(self.peers.items()):
             if peer.hops[:1] == (node,):
@@ -290,7 +296,7 @@ class MultiHopRouter:
                 peer.told = self._version
 
     def _switch_path(self, node: int, peer: HopPeer, hops: tuple[int, ...]) -> None:
-        """End the current way to ``node``, and start a new one along ``hops`` unless that is empty."""
+        """End the current virtual link to ``node``, and start a new one along ``hops`` unless ``hops`` is empty."""
         if peer.hops:
             peer.hops = ()
             self._upper.unlinked(node)

@@ -1,8 +1,8 @@
 """Link state and path selection for multi-hop routing, without I/O.
 
 Each node advertises to its peers the nodes that it reaches directly or through one other node. It does not advertise
-longer paths that it learned from others. A dead link therefore cannot live on in circulating advertisements, and a path
-has at most three hops.
+longer paths that it learned from others. As a result, a path has at most three hops, and nodes cannot keep a dead link
+alive by advertising it to each other in a loop.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ DOUBTED_LOOKS: Final = 3
 SILENT_LOOKS: Final = 6
 """A link that is silent for this many polls is bypassed.
 
-This is longer than ``DOUBTED_LOOKS``, so that the other nodes have stopped advertising paths to a dead node before this
-node looks for one.
+This is longer than ``DOUBTED_LOOKS`` on purpose. If the peer has died, the other nodes will have stopped advertising
+paths to it by the time that this node looks for an alternative path.
 """
 HOP_US: Final = 100
-"""The cost added per intermediate node, so that the path with fewer hops wins within one network."""
+"""The cost, in microseconds, that is added for each intermediate node.
+
+Within one network, round-trip times are almost equal, and this cost makes the path with fewer hops win.
+"""
 BETTER_US: Final = 20_000
 """The time, in microseconds, that a new path must save before it replaces the current path.
 
@@ -96,7 +99,7 @@ class HopPeer:
     def carries(self, looks: int) -> bool:
         """Return whether the direct link is working.
 
-        It must be up, and neither direction may have been silent for ``looks`` polls.
+        A link is working if it is up and data has arrived in both directions within the last ``looks`` polls.
         """
         return self.stands and (not self.samples or max(self.silent, self.deaf) < looks)
 
@@ -116,7 +119,10 @@ def routes(own: int, peers: Mapping[int, HopPeer]) -> dict[int, list[HopRoute]]:
 
 
 def chosen(present: tuple[int, ...], offered: list[HopRoute]) -> tuple[int, ...]:
-    """Choose a path, keeping ``present`` unless it has gone or another one is much cheaper."""
+    """Choose a path from ``offered``.
+
+    The current path, ``present``, is kept unless it is no longer offered or another path is much cheaper.
+    """
     best = min(offered)
     cost_us = next((each.cost_us for each in offered if each.hops == present), None)
     if cost_us is None or (best.cost_us * 2 < cost_us and cost_us - best.cost_us > BETTER_US):
