@@ -8,17 +8,24 @@ Each name hashes to one of 256 shards, called slots, and each slot belongs to a 
 
 The modules:
 
-    manager, membership          map names to groups and start them; keep their members in sync
-    proposer, batching           propose commands once and in order; split batches by group
-    state_machine, interfaces    apply entries to the replica store; that store's interface
-    history, last_values         durable channel history; last values (retained messages)
-    memory_history               the client side of in-memory history, which is hosted by each group's leader
-    memory_leader, memory_node   its leader side and handover; the wiring for both
-    queues                       the replicated queue store
-    queue_leadership             runs the queues of the groups that this node leads
-    queue_locator                finds the node that leads a queue
-    sessions, orphaned_sessions  persistent sessions and wills; adopts those of a lost node
-    import_plan                  the imports that a new cluster waits for
-    idempotency_expiry           expires idempotency keys
-    disk_watch                   handles a full disk, and compacts idle groups
+    manager             Maps names to Raft groups, and starts those groups.
+    membership          Applies changes in the cluster's membership to every group.
+    proposer            Proposes commands so that each is executed at most once, and in order.
+    batching            Splits a batch of writes into commands for each group.
+    state_machine       Applies log entries to the replica store, which is this node's copy of a group's data.
+    interfaces          Defines the interface of the replica store.
+    supervision         Advances a group's time, and detects a replica that is damaged or differs from the others.
+    history             Stores durable channel history.
+    last_values         Stores last values (retained messages).
+    memory_history      Sends requests for in-memory history to the leader of each group, which hosts that history.
+    memory_leader       Serves those requests on the leader, and hands the history over to the next leader.
+    memory_node         Creates and connects the parts of the in-memory history.
+    queues              Stores queues.
+    queue_leadership    Runs the queues of the groups that this node leads.
+    queue_locator       Finds the node that leads a queue.
+    sessions            Stores persistent sessions and their wills.
+    orphaned_sessions   Takes over the persistent sessions of a lost node.
+    import_plan         Tracks the data imports that a new cluster must wait for.
+    idempotency_expiry  Expires idempotency keys.
+    disk_watch          Handles a full disk, and compacts the logs of idle groups.
 """

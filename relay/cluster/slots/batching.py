@@ -1,8 +1,11 @@
-"""Splits a batch of items into one command per Raft group, or several if they are large.
+"""Splits a batch of writes into Raft commands: one for each Raft group, or several if the writes are large.
 
-Batches that share a group complete in the order in which they were sent. A batch waits for an earlier one even if the
-earlier one is held up by a different, slower group. This matters because queue messages and shared subscription events
-are delivered in the order in which their batches complete.
+If two batches write to the same Raft group, their results are reported in the order in which the batches were sent. For
+example, suppose that the first batch writes to groups 2 and 3, and the second only to group 2. If group 3 is slow, the
+second batch waits for it too.
+
+The order matters because queue messages and the events of shared subscriptions are delivered in the order in which
+these results are reported.
 """
 
 from __future__ import annotations
@@ -18,14 +21,19 @@ from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces.slot_commands import Operation
 
 PIECE_BYTES: Final = 262_144
+"""The size limit of one command. An item that exceeds the limit gets a command of its own."""
 PIECE_ITEMS: Final = 2000
-"""The size and item limits of one command. A larger item gets a command of its own."""
+"""The maximum number of items in one command."""
 
 Item = TypeVar("Item")
 
 
 class _Batch:
-    """A batch in flight. ``left`` counts its unfinished commands; ``lines`` has the batch queue of each group."""
+    """A batch whose result has not been reported yet.
+
+    ``left`` is the number of its commands that have not finished. Each Raft group has a queue of unreported batches,
+    and ``lines`` lists the queues that contain this batch.
+    """
 
     __slots__ = ("left", "lines", "report")
 
@@ -39,11 +47,13 @@ class CommandBatcher(Generic[Item]):
     """Proposes batches of items to the Raft groups that own them, and collects the results.
 
     Args:
-        bytes_max: The largest command (``cluster.proposal_bytes_max``).
-        place: Returns an item's realm, the name that determines its slot, and its approximate size.
+        bytes_max: The maximum size of a command, in bytes (``cluster.proposal_bytes_max``).
+        place: Returns three things for an item: its realm, its channel or queue name, and its approximate size. The
+            realm and name determine the Raft group.
         operation: Builds the operation for a list of items.
-        take: Copies the applied result into an item.
-        checked: Whether the items are new messages, which have an ``at_ms`` and count against the storage limits.
+        take: Called with an item and the result of applying it, to copy the result into the item.
+        checked: Whether the items are new messages. New messages have a timestamp (``at_ms``) that must be checked, and
+            count against the storage limits.
     """
 
     def __init__(
@@ -109,7 +119,7 @@ class CommandBatcher(Generic[Item]):
 
 
 def _report(ended: _Batch) -> None:
-    """Complete each finished batch that is no longer waiting for an earlier batch in any of its groups."""
+    """Report the result of each finished batch that has no earlier, unreported batch in any of its Raft groups."""
     due = [line[0] for line in ended.lines]
     while due:
         batch = due.pop()

@@ -1,8 +1,9 @@
 """Handles a full disk, and frees the space that idle Raft groups occupy in the log.
 
-All groups share one log, which deletes its segments oldest first. A group takes snapshots only when it gets new
-entries. An idle group would therefore keep its segment, and all later segments, from ever being deleted. ``make_room``
-appends a no-op entry to such a group and then takes a snapshot.
+All groups share one log, which deletes its segments oldest first. A segment can be deleted only after every group with
+entries in it has taken a snapshot, and a group takes snapshots only when it gets new entries. An idle group would
+therefore prevent its segment, and all later segments, from ever being deleted. ``make_room`` appends a no-op entry to
+such a group and then takes a snapshot.
 """
 
 from __future__ import annotations
@@ -24,18 +25,19 @@ if TYPE_CHECKING:
 class DiskWatch:
     """Rejects requests and transfers leadership to other nodes while this node's disk is full.
 
-    The replica stores cannot skip log entries, so they wait for free space. This class keeps clients and other nodes
-    from having to wait with them.
+    A replica must apply every log entry, so it stalls until there is free space. This class prevents clients and other
+    nodes from being stalled along with it.
     """
 
     def __init__(self) -> None:
         self._log_was_full = False
 
     def look(self, slots: Sequence[SlotGroup], log_full: str | None) -> None:
-        """Check whether the disk is full.
+        """Check whether the disk is full, and make the groups in ``slots`` reject or accept requests accordingly.
 
-        ``log_full`` takes effect only if it is true in two consecutive checks, because a snapshot may free space in
-        between.
+        ``log_full`` is an error message if the Raft log cannot be written for lack of space, and None otherwise.
+        Requests are rejected for that reason only if the log is full in two consecutive checks, because a snapshot may
+        free space in between.
         """
         store_full = next((each.view.full for each in slots if each.view.full), "")
         lasting, self._log_was_full = self._log_was_full, log_full is not None
@@ -47,9 +49,13 @@ class DiskWatch:
 
 
 def make_room(slots: Collection[SlotGroup], keys: KeyValueClient, holding: Container[int], log_bytes: int) -> None:
-    """Take snapshots of the groups in ``holding``, which prevent the oldest log segment from being deleted.
+    """Take snapshots of some Raft groups, so that the oldest segment of the log can be deleted.
 
-    Nothing is done while the log is no larger than the groups need for members that fall behind.
+    ``holding`` contains the numbers of the groups that still need that segment. ``log_bytes`` is the current size of
+    the log.
+
+    Each group is allowed to retain some log entries, so that a lagging member can catch up without a snapshot. This
+    function does nothing until the log has reached the sum of those allowances.
     """
     if log_bytes < sum(slot.group.log_allowance_bytes for slot in slots):
         return

@@ -1,8 +1,15 @@
 """Expires idempotency keys consistently on all replicas of a Raft group.
 
-Each node periodically records a checkpoint of the time and its applied index. When a checkpoint is older than the
-window, or there are too many keys, the leader proposes ``ForgetKeys(index)``. Expiring by index makes nodes agree even
-if their clocks differ. Checkpoints are not persisted, so keys from before a restart can last up to twice as long.
+An idempotency key identifies a write, so that a retry of the write can be recognized. Keys must be remembered for a
+configured time, called the *window*.
+
+Each node periodically records a checkpoint, which consists of the time and the index of the last applied log entry.
+When a checkpoint becomes older than the window, or there are too many keys, the leader proposes ``ForgetKeys(index)``.
+That command deletes the keys that were stored up to that index. Because it names an index rather than a time, all nodes
+delete the same keys even if their clocks differ.
+
+Checkpoints are kept only in memory. Keys that were stored before a restart can therefore last for up to twice the
+window.
 """
 
 from __future__ import annotations
@@ -15,13 +22,14 @@ from relay.interfaces import IRaftGroup
 from relay.interfaces.slot_commands import ForgetKeys
 
 NOTES_MIN: Final = 8
+"""The minimum number of checkpoints per window. Keys expire in steps, one checkpoint at a time."""
 NOTES_MAX: Final = 10_000
-"""The limits on checkpoints per window. Keys expire one checkpoint at a time."""
+"""The maximum number of checkpoints per window."""
 YOUNG_S: Final = 15.0
 """The usual interval between checkpoints.
 
-Keys younger than this are retained even if there are more than ``keys_max``, because a node may retry an enqueue for 10
-seconds.
+It is also the minimum lifetime of a key, even if there are more than ``keys_max`` keys. A node may retry an enqueue for
+10 seconds, and the key must still exist then.
 """
 
 

@@ -1,9 +1,12 @@
 """The imports that a new cluster must finish before it serves histories, queues and persistent sessions.
 
-A founding voter that has data to import announces it in its hello. The transaction that creates the slot map also
-creates a key for each such node, so no node can see the map without the plan. The nodes then import in the order of
-their numbers, and record their progress in their keys. No client can write in the meantime, which is what allows
-histories to keep their epochs and offsets.
+The *founding voters* are the nodes that bootstrap the cluster. Each one that has data to import announces this in the
+link handshake. The *plan* consists of one key for each of these nodes in the replicated key-value store. The keys are
+created in the same transaction as the slot map, which assigns data to Raft groups. A node that sees the slot map
+therefore always sees the plan too.
+
+The nodes then import their data in the order of their node numbers, and record their progress in their keys. No client
+can write until they have finished, so the imported histories can keep their epochs and offsets.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ if TYPE_CHECKING:
     from relay.cluster.coordination.kv_client import KeyValueClient
 
 FEATURE: Final = "import"
-"""The announcement among the features of a hello."""
+"""The string in ``Hello.features`` with which a node announces, in the link handshake, that it has data to import."""
 PREFIX: Final = f"{internal_keys.PREFIX}import."
 
 
@@ -29,7 +32,7 @@ class PlannedImport(msgspec.Struct, frozen=True):
     """The state of one node's import.
 
     Attributes:
-        nonce: A random number, from which a restore derives its new epochs.
+        nonce: A random number. If the import restores a backup, the new epochs of the histories are derived from it.
         origin: The ID of the imported data, once the import has started.
     """
 
@@ -48,7 +51,7 @@ def importers(features: Mapping[int, Collection[str]], voters: Sequence[int]) ->
 
 
 def put_plan(node: int, state: PlannedImport) -> Put:
-    """Return the step that stores the state of ``node``'s import."""
+    """Return the key-value transaction step that stores the state of ``node``'s import."""
     return Put(f"{PREFIX}{node}", msgspec.json.encode(state))
 
 
@@ -61,7 +64,10 @@ def planned(keys: KeyValueClient) -> dict[int, PlannedImport]:
 
 
 def unfinished(keys: KeyValueClient) -> dict[int, PlannedImport]:
-    """Return the imports that the cluster is waiting for, in order. Removing a node abandons its import."""
+    """Return the imports that the cluster is waiting for, in order.
+
+    An import is left out if its node has been removed from the cluster.
+    """
     status = keys.group.status()
     members = {*status.voters, *status.outgoing, *status.learners}
     return {node: each for node, each in sorted(planned(keys).items()) if not each.finished and node in members}

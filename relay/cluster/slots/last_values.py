@@ -1,10 +1,11 @@
 """Replicates last values (retained messages) through the Raft group of each channel. Every node caches them all.
 
-    keep ─▶ one command per group ─▶ the log ─▶ every node's store, and ``learn``
-    start-up, or a restored snapshot ─▶ the store is read ─▶ ``found``
+``keep`` turns a batch of values into commands for each group. Every node applies those commands to its store, and
+reports the values to its cache. At start-up, and after a snapshot has been restored, a node reads all values from its
+store and reports them too.
 
-Events travel between nodes without waiting for the log. A value reported here is therefore often already known, or
-older than a live one, and the cache decides which to use.
+Published events also travel directly between nodes, without waiting for the Raft log. The cache has therefore often
+seen a value, or a newer one, by the time that this module reports it. The cache decides which value to keep.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from relay.interfaces.slot_commands import SetLastValues, ValueRow
 from relay.interfaces.storage import ILastValues
 
 ROW_BYTES: Final = 64
-"""An upper bound for a value's overhead in a command, excluding its frame and names."""
+"""The maximum number of bytes that a value adds to a command, in addition to its frame and its names."""
 
 log = Logger()
 
@@ -42,14 +43,15 @@ class SlotLastValues:
         self._slots = slots
         self._bytes_max = command_bytes_max
         self._early: dict[Key, LastValue] | None = {}
-        """Values buffered until the cluster starts, and None afterwards."""
+        """The values that are waiting for the cluster to start. It is None once the cluster has started."""
 
     def begin(self, learn: OnValues, found: Found, known: Callable[[], object]) -> None:
-        """Start following the groups, before they have applied any entries.
+        """Start reporting the values of all Raft groups. Call this before the groups apply any entries.
 
         Args:
             learn: Called with values as they are replicated.
-            found: Called with a group's stored values, and a function to call once they have been processed.
+            found: Called with two arguments: the values in one group's store, and a function that it must call once it
+                has processed them.
             known: Called when the stored values of all groups have been processed.
         """
         slots = list(self._slots)
@@ -72,8 +74,9 @@ class SlotLastValues:
     def reread(self, learn: OnValues, wanted: Callable[[], Collection[Key]]) -> None:
         """Pass the committed values of some channels to ``learn``, with a deletion for each channel that has none.
 
-        A group is skipped if this node cannot catch up with it. ``wanted`` returns the channels. It is called again
-        after the read, so that it can omit those for which a newer value has been replicated meanwhile.
+        ``wanted`` is a function that returns the channels. It is called again after the values have been read, so that
+        it can omit any channel for which a newer value has been replicated in the meantime. If this node cannot catch
+        up with a Raft group, the channels of that group are skipped.
         """
 
         def found(slot: SlotGroup, values: Sequence[LastValue]) -> None:
@@ -89,13 +92,14 @@ class SlotLastValues:
             slot.catch_up(partial(caught_up, slot))
 
     def take(self) -> Sequence[LastValue]:
-        """Return nothing, because stored values are reported through ``begin``."""
+        """Return an empty sequence. Stored values are reported to the callbacks that are passed to ``begin``."""
         return ()
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
         """Replicate a batch of values.
 
-        Expired values are deleted locally instead, because the nodes need not agree on that.
+        Deletions of expired values are not replicated. They are passed only to the local replica, which deletes such
+        values by itself, according to the time in its log.
         """
         if self._early is not None:
             self._early.update({(each.realm, each.channel): each for each in batch})

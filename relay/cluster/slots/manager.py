@@ -1,15 +1,16 @@
 """Maps channel and queue names to Raft groups, and starts and maintains those groups on this node.
 
-The first node to start writes the slot map to the key ``relay.slots`` in the key-value store::
+Each name hashes to one of 256 shards, called *slots*. The *slot map* assigns each slot to a Raft group. The first node
+to start writes the map to the key ``relay.slots`` in the replicated key-value store::
 
     {"voters": [1, 2, 3], "groups": [2, 3, 4, 2, …]}          256 slots; one group per voter, and at least 3
 
 Once a node has the map, it prepares each group's log, opens its store and adds it to ``MultiRaft``. It then
 serves requests, unless the cluster must first finish an import (see ``import_plan``).
 
-A name's slot is ``crc32(realm, 0, name) & 255``. Names map to slots instead of directly to groups, so that a slot can
-be moved. The voters in the map bootstrap the groups, whose membership then follows that of group 1 (see
-``membership``).
+A name's slot is ``crc32(realm, 0, name) & 255``. Names map to slots rather than directly to groups, so that a slot can
+be moved to another group. The voters listed in the map are the initial members of every group. After that, each group
+copies the membership changes of group 1, the group of the key-value store (see ``membership``).
 """
 
 from __future__ import annotations
@@ -54,8 +55,9 @@ log = Logger(namespace="relay.cluster.slots.slots")
 KEY: Final = "relay.slots"
 SLOTS: Final = 256
 GROUPS_MIN: Final = 3
-"""The minimum number of Raft groups for slots. It applies even to a cluster that starts with one voter, because more
-voters may join.
+"""The minimum number of Raft groups among which the slots are divided.
+
+It applies even to a cluster that starts with one voter, because more voters may join.
 """
 IDLE_LOOKS: Final = 60
 """The number of maintenance checks between scans for idle channels."""
@@ -66,12 +68,15 @@ LOOK_S: Final = 1.0
 AGAIN_S: Final = 1.0
 """The delay before retrying to write the slot map."""
 ALONE_S: Final = 1.0
-"""Requests are rejected after this long without a leader. An election takes less."""
+"""Requests are rejected once a group has had no leader for this many seconds. A normal election is faster."""
 NOT_YET: Final = "the cluster has not started yet: this node is waiting for the others"
 IMPORTING: Final = "the cluster is still importing its data; try again later"
 
 Importers = Callable[[Sequence[int]], Sequence[int]]
-"""Returns those of the given voters that have data to import. Raises ``Unavailable`` if that is not known yet."""
+"""A function that takes a list of voters and returns those that have data to import.
+
+It raises ``Unavailable`` if that is not known yet.
+"""
 
 
 class SlotMap(msgspec.Struct, frozen=True):
@@ -90,11 +95,12 @@ class SlotGroup:
     """The local replica of one Raft group that stores slots.
 
     Attributes:
-        view: Its replica store.
-        line: Proposes this node's commands to it.
-        ages: Expires its idempotency keys.
-        supervisor: Advances its time, and checks that the replica is sound.
-        caught_up: Whether ``catch_up`` has succeeded since the node started or last lost the majority.
+        view: The store that holds this node's copy of the group's data.
+        line: Proposes this node's commands to the group.
+        ages: Expires the group's idempotency keys.
+        supervisor: Advances the time in the group's log, and checks the replica for damage.
+        caught_up: Whether ``catch_up`` has succeeded. It is reset when this node loses contact with a majority of the
+            group.
     """
 
     def __init__(
@@ -136,7 +142,7 @@ class SlotGroup:
             raise Full(refusal)
 
     def cannot_catch_up(self) -> str:
-        """Return the reason why this replica receives no new writes, or "" if it does."""
+        """Return the reason why this replica cannot receive new writes at the moment, or "" if it can."""
         if self.view.needs_copy:
             return REBUILDING
         return "no leader is known" if self._machine.alone_s > ALONE_S else self.line.refusal
@@ -180,7 +186,7 @@ class SlotOptions:
 
     Attributes:
         timeout_s: The time after which a command is no longer retried.
-        bytes_max: The largest command.
+        bytes_max: The maximum size of a command, in bytes.
         keys_s, keys_max: The lifetime of idempotency keys, and their maximum number per group.
     """
 
@@ -201,7 +207,7 @@ class SlotManager:
         open_view: Opens a group's replica store.
         call_in_loop: Schedules a call in the reactor thread. It is passed to each replica store's ``start``.
         told: Delivers each stored publication to local subscribers.
-        new_life: Returns a random ID for a proposer's command sequence.
+        new_life: Returns a random ID with which an ``OrderedProposer`` identifies its sequence of commands.
         refuse: Shuts the node down if the groups cannot start.
         begun: Called once the groups serve requests.
         time: The cluster's time.
@@ -364,7 +370,10 @@ class SlotManager:
             self._serve_after(list(self))
 
     def _serve_after(self, behind: list[SlotGroup]) -> None:
-        """Serve requests once the groups in ``behind`` have caught up, and so have all the imported data."""
+        """Start serving requests once the groups in ``behind`` have caught up.
+
+        Each of them then contains all of its imported data.
+        """
 
         def caught_up(error: RelayError | None) -> None:
             if error is not None or self._stopped:
@@ -469,7 +478,8 @@ class SlotManager:
 def _checked_map(pair: Pair, stored_groups: Collection[int]) -> SlotMap:
     """Decode the slot map, and raise ``ConfigError`` if it is not the one under which this node stored its data.
 
-    Earlier releases let clients overwrite the key. A node that is still joining may lack some of the groups.
+    The check is needed because earlier releases let clients overwrite the key that holds the map. The map may name
+    groups that this node does not have yet, because the node may still be joining the cluster.
     """
     try:
         table = msgspec.json.decode(pair.value, type=SlotMap)

@@ -1,6 +1,6 @@
 """Copies membership changes from Raft group 1 to the groups that store the shards (slots).
 
-Each group changes by one node at a time.
+Operators change only the membership of group 1. The other groups follow, adding or removing one node at a time.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from relay.errors import RelayError
 log = Logger(namespace="relay.cluster.slots.members")
 
 FIRST: Final = 1
-"""The group that ``relay raft add``, ``promote`` and ``remove`` change."""
+"""The Raft group whose membership the commands ``relay raft add``, ``promote`` and ``remove`` change."""
 
 
 def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
@@ -52,7 +52,7 @@ def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:
 
 
 def _done(groups: MultiRaft, number: int, members: object, error: RelayError | None) -> None:
-    """Continue with the next change. A failed one is retried at the next check."""
+    """Continue with the next change. A change that failed is retried at the next check."""
     if error is None:
         follow(groups, [number])
     elif not error.temporary:

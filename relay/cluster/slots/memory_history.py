@@ -4,8 +4,9 @@
                                 ▲                   │ no longer the leader: nothing was done
                                 ╰─ retried in order ╯
 
-A group's requests are in flight to only one leader at a time, so they stay in order. If that leader is lost, unanswered
-appends fail with the outcome ``unknown``, and reads are retried. ``memory_leader`` is the server side.
+To keep requests in order, this node sends none to a new leader while some are still in flight to the previous leader.
+If a leader is lost, its unanswered reads are retried. Its unanswered appends fail with the outcome ``unknown``, because
+they may have been executed. ``memory_leader`` is the server side.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from relay.wire.internode import LED
 
 POLL_INTERVAL_S: Final = 0.02
 WAIT_S: Final = 2.0
-"""The time for which a request waits for a leader. An election takes less."""
+"""How long a request waits for its group to have a leader, in seconds. A normal election is faster."""
 FIRST_WAIT_S: Final = 10.0
 """How long a request waits for a leader if this node has not reached any leader since it started."""
 ANSWER_S: Final = 5.0
@@ -46,7 +47,7 @@ class LeaderLookup(Protocol):
         """Return the group of a channel or queue, or 0 if the groups have not started."""
 
     def leader(self, group: int) -> tuple[int, int]:
-        """Return the leader's node ID, or 0 if it is unknown, and the term."""
+        """Return the group's leader and Raft term. The leader is a node ID, or 0 if it is unknown."""
 
 
 class Request:
@@ -85,7 +86,7 @@ class GroupRequests:
         self._rejected_by = (0, 0)
         """The leader and term that last rejected a request."""
         self._alone_s: float | None = None
-        """The time since which every attempt has found no reachable leader."""
+        """When this node began failing to find a reachable leader, or None if its last attempt succeeded."""
         self._tried_s = 0.0
         self._poll_scheduled = False
         self._sends = False
@@ -148,7 +149,7 @@ class GroupRequests:
         self._resume()
 
     def _leader_unchanged(self) -> bool:
-        """Return whether the node last used is still the leader, and reachable."""
+        """Return whether the node that received the last request is still the leader and is still reachable."""
         return self._leaders.leader(self._group) == self._to and self._reaches(self._to[0])
 
     def _poll(self) -> None:
@@ -161,7 +162,10 @@ class GroupRequests:
 
 @implementer(ISharedHistory)
 class LeaderHostedHistory:
-    """A proxy for the in-memory histories on the group leaders. ``work`` reaches all nodes, including this one."""
+    """A proxy for the in-memory histories that the leaders of the Raft groups host.
+
+    ``work`` is the RPC channel over which requests are sent to any node, including this one.
+    """
 
     def __init__(
         self,
@@ -208,7 +212,10 @@ class LeaderHostedHistory:
             self._send(group, Request("append", partial(rows_of, piece), list[Stored], partial(stored, piece)))
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
-        """Read a page of a channel's history. Later publications are forwarded here if this node has subscribers."""
+        """Read a page of a channel's history.
+
+        If this node has subscribers, the leader forwards to it every publication that is stored after the read.
+        """
         request = Request(
             "read", lambda: (self._exchange.interest.version, wanted), PageRow,
             lambda row, error: done(page_of(row, error)),
@@ -237,7 +244,7 @@ class LeaderHostedHistory:
     def _when_begun(self, proceed: Callable[[], None], failed: Callable[[RelayError], object]) -> None:
         """Call ``proceed`` once this node knows which Raft group owns each name.
 
-        A node starts accepting clients before it knows that.
+        The wait is needed because a node starts accepting clients before it has this information.
         """
         if not self._early and self._leaders.group("", "") != STARTING:
             proceed()

@@ -1,15 +1,17 @@
 """Hosts the in-memory histories of the Raft groups that this node leads, and hands them over to the next leader.
 
-A new leader takes three steps:
+The histories are not replicated, so a new leader must fetch them from the previous leader. It does so in three steps,
+each with an internal RPC request:
 
-1. It sends "elected" to all nodes. The previous host stops serving, and each node reports the term of its copy.
+1. It sends "elected" to all nodes. The old leader stops serving, and each node reports the Raft term of its copy.
 
-2. It fetches the copy from the last served term, piece by piece, with "give".
+2. It sends "give" repeatedly to fetch, piece by piece, the copy that was served most recently.
 
-3. It sends "serves" to all nodes, which discard their older copies, and then handles the waiting requests.
+3. It sends "serves" to all nodes, which discard their older copies. It then handles the requests that have waited.
 
-If no node has that copy, or a step takes longer than ``STEP_S``, the histories restart with new epochs. An offset
-therefore never refers to two publications, even if a partitioned leader keeps serving for a moment.
+If no node has the most recent copy, or a step takes longer than ``STEP_S``, the histories start again from empty, with
+new epochs. An epoch and offset therefore never refer to two different publications, even if a leader that is cut off
+from the others keeps serving for a moment.
 """
 
 from __future__ import annotations
@@ -35,8 +37,9 @@ log = Logger()
 STEP_S: Final = 1.0
 HAND_OVER_S: Final = 0.05
 LEADERLESS_POLLS: Final = 10
-"""A handover is abandoned after this many polls without a leader, which means that the other nodes have stopped. A
-normal leader change takes only a moment.
+"""The number of polls without a leader after which a stopping node abandons the handover of its histories.
+
+A normal change of leader takes only a moment, so a longer gap means that the other nodes have stopped too.
 """
 NOT_LEADING: Final = "this node does not lead the channel's history in that term"
 
@@ -57,7 +60,7 @@ class TransferableStore(Protocol):
         """Delete a channel's publications."""
 
     def sweep(self) -> None:
-        """Run one step of trimming."""
+        """Do a limited amount of the work of deleting publications that are no longer retained."""
 
     def pieces(self) -> Iterator[bytes]:
         """Serialize the whole store in pieces."""
@@ -77,7 +80,7 @@ class GroupHistoryState:
         self.term = 0
         """The term in which ``store`` was last served."""
         self.served = 0
-        """The last term in which any node is known to have served."""
+        """The last Raft term in which any node is known to have served these histories."""
         self.elected = 0
         """The last term in which any node is known to have been elected."""
         self.open: HistoryServer | None = None
@@ -136,7 +139,7 @@ class MemoryLeader:
         work.register("serves", tuple[int, int], self._serves)
 
     def sweep(self) -> None:
-        """Run one step of trimming on each history being served."""
+        """Call ``sweep`` on each history that this node is serving, to delete some of its old publications."""
         for each in self.held.values():
             if each.open is not None and each.store is not None:
                 each.store.sweep()
@@ -144,7 +147,7 @@ class MemoryLeader:
     def greet(self, node: int) -> None:
         """Tell a returning node the last term in which each group's histories were served.
 
-        The node's own copies may be obsolete.
+        The node uses this to discard any obsolete copies that it still has.
         """
         for group, each in self.held.items():
             if each.served:
@@ -252,7 +255,11 @@ class MemoryLeader:
     def _begin(
         self, slot: SlotGroup, held: GroupHistoryState, term: int, store: TransferableStore | None, giver: int
     ) -> None:
-        """Start serving. The node ``giver`` must discard its copy before any new offset is assigned."""
+        """Start serving the histories in ``store``.
+
+        ``giver`` is the node from which the store was fetched, or 0. That node must discard its copy before this node
+        assigns any new offset.
+        """
         serving_store = self._new() if store is None else store
         held.keep(serving_store, term)
         held.served = term

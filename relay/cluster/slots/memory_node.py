@@ -36,13 +36,17 @@ class SlotLeaders:
         return self._slots.of(realm, name).number if self._slots.serving else 0
 
     def leader(self, group: int) -> tuple[int, int]:
-        """Return the leader's node ID, or 0 if it is unknown, and the term."""
+        """Return the group's leader and Raft term. The leader is a node ID, or 0 if it is unknown."""
         slot = self._slots.numbered.get(group)
         return (0, 0) if slot is None else (slot.group.leader, slot.group.term)
 
 
 class MemoryNode:
-    """Provides ``history`` to the core, and passes publications from the leaders to ``histories`` for delivery."""
+    """Connects one node to the cluster's in-memory history.
+
+    The ``history`` attribute is the store that the rest of the node uses. Publications that arrive from the leaders of
+    the Raft groups are passed to ``histories``, which delivers them to local subscribers.
+    """
 
     def __init__(
         self,
@@ -61,7 +65,7 @@ class MemoryNode:
         self.history = LeaderHostedHistory(leaders, exchange, work, wheel, clock.seconds)
         self.leader: MemoryLeader | None = None
         self._lost: dict[int, tuple[int, float]] = {}
-        """For each lost node, its process lifetime and the time since which it may have missed publications."""
+        """For each lost node, the ID of its process run, and the time from which it may have missed publications."""
         work.register("stored", list[Told], self._stored)
         work.register("missed", list[int], self._missed)
         work.register("settle", None, lambda node, _, answer: answer(None, None))

@@ -4,8 +4,9 @@ A session's *holder* is the process that serves it. Once a holder has been unrea
 each Raft group adopts that holder's sessions in batches. If a client reconnects sooner, the node that it connects to
 catches up with the log and adopts the session immediately.
 
-If two nodes try to adopt a session, the order of the log decides. A node that was only partitioned learns from the log
-that it has lost its sessions.
+If two nodes try to adopt the same session, the one whose command comes first in the Raft log succeeds. A holder may
+turn out to be alive, having only been cut off by a network partition. When it catches up with the log, it learns that
+it has lost its sessions.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ from relay.interfaces.slot_commands import AdoptSessions
 log = Logger(namespace="relay.cluster.slots.orphans")
 
 GONE_S: Final = 0.5
-"""How long a holder must be unreachable before its sessions are adopted. A broken link to a live node recovers sooner.
+"""How long a holder must be unreachable before its sessions are adopted.
+
+If the holder is alive and only its link has broken, the link is normally restored within this time.
 """
 UNKNOWN_S: Final = 2.0
 """The delay before adopting the sessions of a holder that this node has never seen.
@@ -38,7 +41,7 @@ AFTER_S: Final = 2.0
 """How long after an adoption other nodes may still be unaware of the session's new location."""
 POLL_INTERVAL_S: Final = 1.0
 HURRY_S: Final = 0.1
-"""The poll interval while there are orphans."""
+"""The shorter poll interval that applies while there may be orphaned sessions."""
 STEP: Final = 100
 """The number of sessions adopted per command."""
 
@@ -52,7 +55,10 @@ def slot_of(slots: SlotManager, device: Device) -> SlotGroup:
 
 
 class OrphanAdopter:
-    """Adopts orphaned sessions for this process, identified by ``holder``, and passes each one to ``adopted``."""
+    """Makes this process the holder of sessions whose previous holder is lost.
+
+    ``holder`` identifies this process. ``adopted`` is called with each session that it adopts.
+    """
 
     def __init__(
         self, slots: SlotManager, exchange: MessageExchange, clock: IReactorTime, holder: str,
@@ -181,7 +187,9 @@ class OrphanAdopter:
     def claim(
         self, device: Device, done: Callable[[OwnedSession | RelayError | None], object], abandoned: int = 0
     ) -> None:
-        """Find a device's session, and adopt it if its holder is lost or its number is ``abandoned``.
+        """Find a device's session, and adopt it if its holder is lost.
+
+        The session whose number equals ``abandoned`` is adopted even if its holder is reachable.
 
         If a majority of the Raft group is unreachable, only the local replica is checked.
         """

@@ -7,12 +7,14 @@
                ▼
             proposed again, with all later ones ──``timeout_s``──▶ all fail, and a new sequence starts
 
-Each command carries a sequence ID (``life``) and its number in that sequence, and the group executes only the next
-number (``relay.interfaces.slot_commands``). Retries are therefore safe, and a leader failure only delays clients.
+Each command carries the ID of a sequence (called ``life``) and its own number in that sequence. The group executes a
+command only if its number is the next one in the sequence (see ``relay.interfaces.slot_commands``). A command can
+therefore be retried safely, and the failure of a leader only delays clients.
 
-When a command is known to be lost, the group will skip all later ones. New commands are then held back, and the later
-commands already in flight are proposed again without waiting for their outcome. Otherwise a node that sends
-continuously would always have a skipped command in flight, and would never recover.
+If one command is lost, the group skips all later commands in the sequence. When this node learns of a loss, it
+therefore holds back new commands. It proposes the lost command and all later ones again, without waiting for the
+outcome of those that are still in flight. If it waited for them instead, a node that sends continuously would always
+have a command in flight that is going to be skipped, and would never recover.
 
 A command that fails without a response may still be executed, so its ``outcome`` is ``unknown``.
 """
@@ -32,7 +34,7 @@ from relay.interfaces import IRaftGroup
 from relay.interfaces.slot_commands import Command, Operation, encode
 
 AGAIN_S: Final = 0.02
-"""The delay before lost commands are proposed again: a tenth of the shortest election."""
+"""The delay before lost commands are proposed again. It is a tenth of the duration of the shortest election."""
 COPIES_MAX: Final = 2
 """The maximum number of proposals in flight for one command."""
 
@@ -40,7 +42,10 @@ Done = Callable[[AppliedEntry | None, RelayError | None], object]
 
 
 class _Sent:
-    """A pending command. ``in_flight`` counts its proposals that have neither failed nor been skipped."""
+    """A pending command.
+
+    A command may be proposed more than once. ``in_flight`` counts the proposals that may still succeed.
+    """
 
     __slots__ = ("data", "done", "in_flight", "since_s", "unknown")
 
@@ -161,7 +166,7 @@ class OrderedProposer:
     def _give_up(self, why: str, *, unknown: bool = False) -> None:
         """Fail all pending commands and start a new sequence.
 
-        Commands that are already in flight may still be executed, until one of them is lost.
+        Commands of the old sequence that are already in flight may still be executed, up to the first one that is lost.
         """
         if self._again is not None:
             self._again.cancel()

@@ -37,7 +37,7 @@ class QueueRunner(Protocol):
         """Handle a message that the previous leader proposed and that has now been stored."""
 
     def gone(self, settle: QueueSettlement) -> None:
-        """Handle a settlement that the previous leader proposed."""
+        """Handle the settlement of a message (such as an acknowledgement) that the previous leader proposed."""
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
         """Handle a pause or resumption that the previous leader proposed."""

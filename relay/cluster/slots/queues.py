@@ -1,6 +1,6 @@
 """The queue store of a cluster: changes go through the queue's Raft group, and reads use the local replica.
 
-Only a group's leader runs its queues (``relay.core.queues.cluster.leader``), so only the leader reads.
+Only a group's leader runs its queues (``relay.core.queues.cluster.leader``), so only the leader reads from this store.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from relay.interfaces.records import QueueItem, QueuePut, QueueSettlement, Queue
 from relay.interfaces.slot_commands import Pause, PurgeQueue, puts_of, settles_of
 
 ROW_BYTES: Final = 128
-"""An upper bound for a message's overhead in a command, excluding its frame and names."""
+"""The maximum number of bytes that a message adds to a command, in addition to its frame and its names."""
 
 
 @implementer(IQueueStore)
@@ -33,7 +33,7 @@ class SlotQueues:
         )  # fmt: skip
 
     def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
-        """Store messages. Those of one queue are reported in order."""
+        """Store messages. The results for messages in the same queue are reported in order."""
         fitting = []
         for each in batch:
             if each.queue_bytes_max and self._held(each) > each.queue_bytes_max:
@@ -69,7 +69,7 @@ class SlotQueues:
             slot.view.queues.load(realm, queue, after, limit, dead, done)
 
     def states(self, done: Callable[[Sequence[QueueState] | RelayError], None]) -> None:
-        """Report no queues. A group's queues are loaded when this node becomes its leader."""
+        """Call ``done`` with an empty list. A group's queues are loaded when this node becomes its leader."""
         done([])
 
     def purge(self, realm: str, queue: str, dead: bool, done: Callable[[int | RelayError], None]) -> None:

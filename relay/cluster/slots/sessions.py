@@ -1,6 +1,7 @@
 """Replicates persistent sessions through Raft. A hash of the session's device selects the Raft group.
 
-Changes are split into commands by group, and batches complete in the order in which they were submitted.
+Each batch of changes is split into commands for the groups concerned. The results of the batches are reported in the
+order in which the batches were submitted.
 
 Each session has a *holder*, which is the process that serves it. A holder is identified by the prefix of the session
 IDs that it issues. ``orphaned_sessions`` finds a new holder when that process is lost.
@@ -33,7 +34,10 @@ from relay.wire.internode import SESSIONS
 log = Logger()
 
 ROW_BYTES: Final = 1024
-"""An upper bound for a session's overhead in a command, excluding its parts and messages. Names are up to 255 bytes."""
+"""The maximum number of bytes that a session adds to a command, in addition to its state (``parts``) and messages.
+
+It allows for names of up to 255 bytes each.
+"""
 MESSAGE_BYTES: Final = 24
 
 Device = tuple[str, str, str]
@@ -41,7 +45,7 @@ Done = Callable[[RelayError | None], None]
 
 
 class _Batch:
-    """A batch in flight. ``left`` counts its unfinished commands."""
+    """A batch of changes whose result has not been reported yet. ``left`` counts its pending commands."""
 
     __slots__ = ("done", "error", "left")
 
@@ -68,7 +72,8 @@ class _Commands:
     def add(self, change: SessionChange, first: bool) -> None:
         """Add a change. If its messages do not fit, they continue in the next command.
 
-        The session's positions then go last, so that they are never ahead of the messages that are stored.
+        In that case, the session's positions in channel histories are written after all of its messages. If only the
+        first commands are stored, the positions then do not skip any messages that are missing.
         """
         size = ROW_BYTES + sum(len(name) + len(value) + MESSAGE_BYTES for name, value in change.parts.items())
         row = SessionRow(
@@ -133,7 +138,7 @@ class SlotSessions:
         self._bytes_max = command_bytes_max
         self._own = own
         self._brought: dict[int, int] = {}
-        """Maps each session that is not replicated yet to its number in ``own``."""
+        """For each session that is still only in the old local store (``own``), its number in that store."""
         self._devices: dict[int, Device] = {}
         """The device of each session held here, which determines its group."""
         self._new: set[int] = set()
@@ -159,11 +164,17 @@ class SlotSessions:
     def claim(
         self, device: Device, done: Callable[[OwnedSession | RelayError | None], object], abandoned: int = 0
     ) -> None:
-        """Find a device's session, and adopt it if its holder is lost or its number is ``abandoned``."""
+        """Find a device's session, and adopt it if its holder is lost.
+
+        The session whose number equals ``abandoned`` is adopted even if its holder is reachable.
+        """
         self._orphans.claim(device, done, abandoned)
 
     def take(self) -> Sequence[StoredSession]:
-        """Return the sessions from ``own``, renumbered. They stay there until they have been replicated."""
+        """Return the sessions in the old local store (``own``), with new numbers.
+
+        Each session remains in that store until it has been replicated.
+        """
         found = () if self._own is None else self._own.take()
         self._brought = {self.first + at: each.number for at, each in enumerate(found, 1)}
         return [structs.replace(each, number=self.first + at) for at, each in enumerate(found, 1)]
@@ -218,8 +229,8 @@ class SlotSessions:
     def _check_versions(self, slot: SlotGroup) -> None:
         """Raise ``Unavailable`` unless every member of the group can decode session commands.
 
-        An older node would see a gap in the sequence, and skip all later commands from this node, including
-        publications.
+        An older node would skip a session command that it cannot decode. It would then see a gap in this node's
+        sequence of commands, and skip all later commands too, including publications.
         """
         if not self._exchange.delivery.knows(SESSIONS):
             raise Unavailable("a node of the cluster runs an earlier version without replicated sessions; upgrade it")

@@ -1,12 +1,14 @@
-"""Advances the time in a slot group's log, and checks that the local replica is sound.
+"""Advances the time in a Raft group's log, and checks that the local replica of the group's data is correct.
 
-**Time.** Replicas delete expired data by the time in their log. The leader appends ``AdvanceTime`` with a time that a
-majority's clocks support, but only when something is due, so that an idle group stays idle.
+**Time.** All replicas must delete the same data, so they decide what has expired by a time that is recorded in the log,
+not by their own clocks. The leader advances that time by appending an ``AdvanceTime`` entry, with a time that the
+clocks of a majority have reached. It does so only when something is due to expire, so that an idle group writes
+nothing.
 
-**Audits.** At an ``Audit`` entry, every replica computes a digest of its state, and the voters append theirs to the
-log. A replica whose digest differs from that of a majority rejects its file, which is then rebuilt from another node
-(see ``relay.cluster.multiraft.snapshots.rebuild``). The leader audits a group that has changed every ``AUDIT_S``, and
-any node does so after it starts.
+**Audits.** When it applies an ``Audit`` entry, every replica computes a digest (hash) of its state. Each voter then
+appends its digest to the log. A replica whose digest differs from that of a majority rejects its file, which is then
+rebuilt from another node (see ``relay.cluster.multiraft.snapshots.rebuild``). The leader starts an audit every
+``AUDIT_S`` seconds if the group's data has changed. Each node also starts an audit when it starts up.
 """
 
 from __future__ import annotations
@@ -30,7 +32,10 @@ VERIFY_S: Final = 86_400.0
 AUDITS_KEPT: Final = 8
 """The number of recent audits whose results are remembered, for replicas that are slow to report."""
 CLOCKS_CORRECTED_MS: Final = 120_000
-"""If the log's time is this far ahead, a majority's clocks were wrong, and the leader sets it back."""
+"""The leader sets the log's time back if it is ahead of the cluster's time by more than this many milliseconds.
+
+That can only happen if the clocks of a majority were wrong and have since been corrected.
+"""
 REBUILDING: Final = "this node's copy of the data is damaged and is being rebuilt; try again, or use another node"
 NO_TIME: Final = "this node does not know the cluster's time: it has not reached a majority of nodes whose clocks agree"
 
@@ -98,7 +103,7 @@ class ReplicaSupervisor:
             self._changed = True
 
     def poll(self) -> None:
-        """Start whatever is due."""
+        """Start any periodic task that is due: verifying the file, auditing, or advancing the log's time."""
         view, now_s = self._view, self._steady_s()
         if view.damage:
             self._proposer.abandon(REBUILDING)
