@@ -1,14 +1,17 @@
-"""The time that a majority of the voters' clocks support.
+"""Determines the cluster's time from the clocks of its nodes, so that one wrong clock does no harm.
 
-Nodes send each other the reading of their system clock, in the hello and then once a second. Each reading is stored as
-an offset from this node's monotonic clock, so it stays valid when the sender goes away or this node's clock is set.
+Nodes send each other readings of their system clocks, first in the link handshake and then once a second. Each reading
+is stored as an offset from this node's monotonic clock. It therefore remains valid if the sender disappears, or if this
+node's system clock is changed.
 
-    a majority is within ``SKEW_S_MAX`` of each other ─▶ their time is the cluster's time
-        this node is close to it   ─▶ it uses its own clock
-        this node is far off       ─▶ it uses the cluster's time, and reports the skew
-    no majority agrees             ─▶ the last agreed time runs on; without one, the node stores nothing
+Only the clocks of voting nodes count. If a majority of them are within ``SKEW_S_MAX`` of each other, their time is the
+*cluster's time*. A node whose system clock is close to the cluster's time uses its system clock. A node whose system
+clock is far off uses the cluster's time instead, and reports the skew as a problem.
 
-Nothing here sets the system clock, and Raft does not depend on any of it.
+If no majority agrees, a node continues from the last agreed time by using its monotonic clock. A node that has never
+seen a majority agree stores nothing.
+
+This module never sets the system clock, and Raft does not depend on the time that it computes.
 """
 
 from __future__ import annotations
@@ -22,9 +25,15 @@ from relay.config.cluster import MEMBERS
 from relay.interfaces.problems import Problem
 
 SKEW_S_MAX: Final = 5.0
-"""Clocks agree if they differ by no more than this. It is far above the error of NTP and the delay of a link."""
+"""The largest difference, in seconds, at which two clocks still agree.
+
+It is far larger than the error of NTP or the delay on a link.
+"""
 READINGS: Final = 5
-"""The number of recent readings kept for each node. A delay makes a reading seem early, so the highest one counts."""
+"""The number of recent readings kept for each node.
+
+Network delay makes the sender's clock appear to be behind, so the reading with the highest offset is used.
+"""
 
 _FEATURE: Final = re.compile(r"clock ([0-9]{1,16})")
 
@@ -47,7 +56,11 @@ class ClusterClock:
         self._disputed = False
 
     def now(self) -> float:
-        """Return the system clock's Unix time, or the cluster's if they are far apart. Any thread may call this."""
+        """Return the current Unix time. Any thread may call this.
+
+        The result comes from the system clock, unless that is far from the cluster's time. It is then the cluster's
+        time.
+        """
         own, agreed = self.system_s(), self._agreed
         if agreed is None:
             return own
@@ -55,16 +68,25 @@ class ClusterClock:
         return own if -SKEW_S_MAX <= own - agreed <= SKEW_S_MAX else agreed
 
     def confirmed(self) -> float:
-        """Return ``now``, or 0 until a majority's clocks have agreed. Use this to decide what has expired."""
+        """Return ``now()``, or 0 if a majority of the clocks has not agreed yet.
+
+        Use this method to decide what has expired, so that a wrong clock cannot make anything expire early.
+        """
         return 0.0 if self._agreed is None else self.now()
 
     def agreed_ms(self) -> int | None:
-        """Return a time that a majority's clocks have reached, or None if this process has never seen them agree."""
+        """Return the cluster's time in Unix milliseconds, or None if this process has never seen a majority agree.
+
+        A majority of the voters' clocks have already reached the returned time.
+        """
         return None if self._agreed is None else int((self._agreed + self._steady_s()) * 1000)
 
     @property
     def skew_s(self) -> float:
-        """How far the system clock is ahead of the cluster's time, or 0 if they agree or that is not known."""
+        """The number of seconds by which the system clock is ahead of the cluster's time.
+
+        It is 0 if the two agree, or if the cluster's time is unknown.
+        """
         skew_s = 0.0 if self._agreed is None else self.system_s() - self._steady_s() - self._agreed
         return skew_s if abs(skew_s) > SKEW_S_MAX else 0.0
 
@@ -74,11 +96,11 @@ class ClusterClock:
 
     @property
     def feature(self) -> str:
-        """The current reading, as a feature for the hello."""
+        """The current reading of the system clock, as a string for the ``features`` list of the link handshake."""
         return f"clock {max(0, int(self.system_s() * 1000))}"
 
     def met(self, node: int, features: Iterable[str]) -> None:
-        """Record the reading in a node's hello, if it has one."""
+        """Record the clock reading among the ``features`` that ``node`` sent in its handshake, if there is one."""
         for each in features:
             if found := _FEATURE.fullmatch(each):
                 self._readings.pop(node, None)  # it may have restarted with another clock
@@ -86,7 +108,7 @@ class ClusterClock:
                 self.compare(self._voters)
 
     def heard(self, node: int, now_ms: int) -> None:
-        """Record what the system clock of ``node`` has just shown."""
+        """Record a clock reading that has just arrived from ``node``."""
         if node not in MEMBERS:  # they never vote, and come and go under new IDs
             self._readings.setdefault(node, deque(maxlen=READINGS)).append(now_ms / 1000 - self._steady_s())
 

@@ -6,10 +6,11 @@ cluster directory::
     {"version": 1, "cluster": "…", "node": 3, "incarnation": "32 hexadecimal digits",
      "founders": [1, 2, 3], "used": true, "known": {"1": "…", "2": "…"}}
 
-    incarnation  Generated at random with the directory, and sent in every handshake.
-    known        The incarnation of every node ever seen. A node that returns with a different one has lost its
-                 disk, including its votes and acknowledgements, and is refused.
-    used         The log has been written to. If it is empty now, it was deleted.
+    incarnation  A random ID that is generated when the directory is created, and sent in every handshake.
+    known        The incarnation of every node that this node has ever met. A node that returns with a different
+                 incarnation is refused, because it has lost its disk, and with it the record of its Raft votes and
+                 acknowledgements.
+    used         Whether the Raft log has ever been written to. If it has, an empty log means that the log was deleted.
     founders     The voters that bootstrapped the cluster. Set after the bootstrap, or when this node joins.
     level        The cluster's feature level (see ``feature_level``). A file with a level has version 2, so that a
                  release without feature levels refuses the directory.
@@ -18,8 +19,8 @@ All parent directories are synced before the file is first written. Otherwise a 
 directories, and the file with it.
 
 **Bootstrap.** A configured voter with an empty directory does not participate until it has completed a handshake with
-all other configured voters. If the directory is empty because the disk was wiped, any node that knew the old
-incarnation refuses the handshake. If all the voters are new, they record each other and the cluster starts.
+all other configured voters. This protects against a voter whose disk was wiped: any node that knew its old incarnation
+refuses the handshake. If all the voters are new, they record each other's incarnations and the cluster starts.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ VERSION: Final = 2
 VERSION_MIN: Final = 1
 INCARNATION_BYTES: Final = 16
 KNOWN_MAX: Final = 256
-"""The maximum number of nodes ever seen. Clusters are small, but the IDs of wiped nodes are never reused."""
+"""The maximum number of nodes whose incarnations are recorded.
+
+Clusters are small, but the record grows over time because a node whose disk was wiped must rejoin under a new ID.
+"""
 
 
 @attrs.define

@@ -1,7 +1,7 @@
 """A mesh of nodes that discover each other and exchange messages over cluster links, without Raft.
 
-Each node picks a random ID at start-up, so IDs need no configuration and the mesh never waits for a node to return.
-``relay.cluster.membership.peer_finder`` decides which nodes to dial.
+Each node picks a random ID at start-up, so IDs need no configuration. A node that restarts counts as a new node, and
+the mesh never waits for the old one to return. ``relay.cluster.membership.peer_finder`` decides which nodes to dial.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ class Mesh:
 
     Args:
         node: This node's unique ID.
-        direct_max: The size of the full mesh (see ``PeerFinderOptions``), or 0 to link to every node.
+        direct_max: The number of nodes up to which all nodes link directly to each other (see ``PeerFinderOptions``).
+            If it is 0, this node links to every other node.
     """
 
     def __init__(
@@ -105,7 +106,8 @@ class Mesh:
 def link_options(room: int, frame_bytes_max: int, nodes_max: int) -> LinkOptions:
     """Return the link options for a mesh of up to ``nodes_max`` nodes.
 
-    The limit on links leaves space for some pending handshakes. ``room`` is the size of each send queue in bytes.
+    The limit on links is somewhat higher than ``nodes_max``, to allow for connections whose handshake has not finished.
+    ``room`` is the size of each send queue in bytes.
     """
     return LinkOptions(
         frame_bytes_max=frame_bytes_max, lane_bytes_max=(room,) * LANES, links_max=nodes_max + 2 * WAITING_MAX

@@ -103,7 +103,8 @@ class ClusterService(Service):
     Args:
         machines: The state machines to replicate, by Raft group number.
         on_fatal: Ends the process after an error that could lose acknowledged writes.
-        on_refused: Ends the process with a message, if the configuration, data directory or peers forbid the start.
+        on_refused: Ends the process with a message. It is called if this node must not run, because of its
+            configuration, its data directory or a refusal from a peer.
         on_started: Called once the Raft groups are running.
         registries: The discovery mechanisms configured in ``config.find``.
         clock: Receives the readings of the other nodes' clocks.
@@ -144,9 +145,12 @@ class ClusterService(Service):
         self._on_refused = on_refused
         self._on_started = on_started
         self.features = [FEATURE]
-        """What this node announces in its hello."""
+        """The optional features that this node announces in the link handshake."""
         self.met: dict[int, tuple[str, ...]] = {}
-        """The features of each permanent node that has completed a handshake with this process."""
+        """The features announced by each node that has completed a handshake with this process.
+
+        Non-voting members that join dynamically are left out, because they never return under the same ID.
+        """
         self._port: Any = None
         self._poller: LoopingCall | None = None  # polls for removed nodes
         self._registries = registries
