@@ -1,13 +1,15 @@
 """Measures the age of stored data safely when the system clock is changed.
 
-Stored data carries wall-clock timestamps, because a monotonic clock does not survive a reboot. To find the data that
-is older than some duration, such as a history's maximum age, we take the lowest value that the wall clock showed during
-that period. Anything with an earlier timestamp is certainly old enough. A clock change therefore never expires data
-early. It can delay expiry, but only until that duration has passed::
+Stored data carries wall-clock timestamps, because a monotonic clock does not survive a reboot. But the wall clock can
+jump forwards or backwards (a *step*), and a forward step would make all data appear older than it is.
 
-    the clock shows   10:00 ─ 11:00 ─┐      ┌─ 12:00 tomorrow ─ 13:00 tomorrow
-                                     └──────┘                         │
-    two hours ago it showed  11:00 today ◀────────────────────────────┘   11:30 today has not expired
+To find the data that is older than some duration, this module therefore looks for the lowest value that the wall clock
+showed during the latest period of that length. Anything with an earlier timestamp is certainly old enough. A step thus
+never makes data expire early. It can delay expiry, but only until that duration has passed.
+
+For example, suppose that data expires after two hours, and that at 12:00 the clock jumps ahead by a whole day. One hour
+later, the lowest value that the clock showed during the last two hours is 11:00 on the first day. Data with the
+timestamp 11:30 on that day has therefore not expired yet.
 """
 
 from __future__ import annotations
@@ -16,18 +18,21 @@ from collections.abc import Callable
 from typing import Final
 
 STEP_MS: Final = 250
-"""Smaller differences are treated as gradual clock correction, not as a step."""
+"""The smallest change of the wall clock that counts as a jump (a step) rather than as a gradual correction."""
 KEYS_MS: Final = 86_400_000
 """How long after a forward clock step to keep idempotency keys that appear to have expired."""
 STEPS_MAX: Final = 100
-"""Number of clock steps to remember. The oldest remembered offset is assumed for all earlier times."""
+"""Number of clock steps to remember.
+
+Before the oldest remembered step, the wall clock is assumed to have run without any jumps.
+"""
 
 
 class AgeClock:
     """Computes expiry cutoffs that account for steps of the wall clock. It may be used from any thread.
 
     Args:
-        wall_ms: Returns Unix time in milliseconds, or 0 while the time is not known. Nothing expires until it is.
+        wall_ms: Returns Unix time in milliseconds. While the time is unknown it returns 0, and nothing expires.
         steady_ms: Returns monotonic time in milliseconds.
     """
 
@@ -36,7 +41,7 @@ class AgeClock:
         self._steady_ms = steady_ms
         now, wall = steady_ms(), wall_ms()
         self._steps: tuple[tuple[int, int], ...] = ((now, wall - now),) if wall else ()
-        """One (monotonic start time, offset of the wall clock from the monotonic clock) pair per step."""
+        """One pair for each step: its monotonic time, and the wall clock's offset from the monotonic clock after it."""
 
     def before_ms(self, length_ms: int) -> int:
         """Return the lowest time that the wall clock showed during the last ``length_ms``.

@@ -111,8 +111,9 @@ class StoreFactory:
         It shares the memory store's quota. The caller must call its ``sweep`` method periodically.
 
         Args:
-            now_s: Returns the cluster's time, by which all nodes stamp their publications and by which these expire.
-                It returns 0 while that time is not known, and then nothing expires.
+            now_s: Returns the cluster's time. All nodes use that time for the timestamps of their publications, so it
+                must also be used to expire them. The function returns 0 while the time is not known, and nothing
+                expires during that period.
         """
         from relay.store.memory.history_transfer import TransferableHistory
 
@@ -145,7 +146,7 @@ class StoreFactory:
 
     @property
     def damage(self) -> str:
-        """A message that names the store's file if a damaged message has been found in it, otherwise ""."""
+        """An error that names the store's file if corrupt data has been found in it, otherwise ""."""
         return "" if self._sqlite is None else self._sqlite.damage
 
     def figures(self) -> dict[str, int]:

@@ -57,7 +57,7 @@ class FileSystem(Protocol):
     def make_directory(self, path: str) -> None:
         """Durably create ``path`` and its parents.
 
-        The directory may already exist, even if the process that created it exited before syncing it.
+        If the directory already exists, it is still made durable, in case its creator exited before syncing it.
         """
 
     def create(self, path: str) -> File:
@@ -113,7 +113,7 @@ class OsFile:
             done += os.pwrite(self._fd, memoryview(data)[done:], offset + done)
 
     def zero_fill(self, length: int) -> None:
-        """Reserve ``length`` bytes, so that a full disk fails early, then write zeros and sync in steps."""
+        """Reserve ``length`` bytes, so that a full disk is noticed early, then write zeros and sync in steps."""
         os.posix_fallocate(self._fd, 0, length)
         zeros = bytes(min(ZERO_CHUNK_BYTES, length))
         unsynced = 0

@@ -6,8 +6,8 @@
     known key, same content        it is a duplicate, and receives the original's result
     known key, different content   Conflict: the sender has reused the key
 
-Content is compared by digest (``relay.core.idempotency``). A digest of 0 means unknown, as for keys stored by earlier
-versions, and matches anything.
+Content is compared by digest (``relay.core.idempotency``). A digest of 0 means that the content is unknown, which is
+the case for keys that earlier versions stored. It matches any content.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from relay.interfaces.records import HistoryAppend, QueuePut
 
 
 def is_known(item: HistoryAppend | QueuePut, found: tuple[int, int] | None) -> int:
-    """Check ``item`` against the stored key, setting ``item.repeated`` or ``item.error`` if there is one.
+    """Check whether the idempotency key of ``item`` has been used before.
+
+    If it has, set ``item.repeated`` for a duplicate, or ``item.error`` if the content is different.
 
     Args:
         found: The position (offset or message number) and digest stored under the key, or None.

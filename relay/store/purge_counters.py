@@ -2,8 +2,8 @@
 
 A channel that is purged, or is idle for a long time, is deleted without a trace. It then looks as if it had always been
 empty, and a returning client could wrongly conclude that it missed nothing. To prevent this, the store counts
-deletions. Per-channel counters would have to be kept forever, so channels are hashed into ``SLOTS`` shared counters
-instead.
+deletions, and a client can compare the count with the one that it saw earlier. Per-channel counters would have to be
+kept forever, so channels are hashed into ``SLOTS`` shared counters instead.
 """
 
 from __future__ import annotations

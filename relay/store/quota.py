@@ -8,12 +8,16 @@ from __future__ import annotations
 from typing import Final
 
 OVERHEAD_BYTES: Final = 128
-"""Approximate cost of a message in addition to its frame. This is the cost in memory; on disk it is less."""
+"""The approximate size that a stored message needs in addition to its frame.
+
+This is the overhead in memory. The overhead on disk is smaller.
+"""
 READ_BYTES_MAX: Final = 8_388_608
-"""Approximate limit on the frames returned by one read. Callers continue from the last result to get more."""
+"""The approximate maximum size of the frames that one read returns. To get more, the caller must read again."""
 FORGET_SHARE: Final = 0.9
-"""Fraction of ``store.queues_max`` at which empty queues are deleted. New queues number their messages above the
-highest number of any deleted queue, so that no number is reused.
+"""Empty queues are deleted once the number of queues reaches this fraction of ``store.queues_max``.
+
+So that no message number is reused, a new queue starts above the highest number that any deleted queue had reached.
 """
 
 

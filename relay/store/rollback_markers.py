@@ -1,12 +1,12 @@
 """Marker files that reveal when a data file or directory was restored from an older copy.
 
 The data contains a random ID, called its *lineage*, and a counter that only increases, called its *moment*. A marker
-file next to the data, ``NAME.mark-N``, records the latest values of both. It also records its own inode, so that a
-copied marker can be recognized. At each start-up, the node creates a marker with a new name and deletes the others.
-Restoring an old marker therefore cannot overwrite the current one.
+file next to the data, ``NAME.mark-N``, records the latest values of both. The marker also records its own inode number,
+so that a copied marker can be recognized. At each start-up, the node creates a marker with a new name and deletes the
+others. Restoring an old marker therefore cannot overwrite the current one.
 
-A marker is written after the state that it describes, so it is never ahead of the data. It is synced only on creation,
-so it may lag after a power failure.
+A marker is written after the data that it describes, so it is never ahead of the data. It is synced only when it is
+created, so it may be behind the data after a power failure.
 """
 
 from __future__ import annotations
@@ -27,9 +27,16 @@ NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 MARK_SUFFIX: Final = ".mark-"
 CONTENT_BYTES_MAX: Final = 512
 _CONTENT: Final = "{:020} {:020} {:020} {:020} {:020}\n"
-"""Lineage, moment, copied, inode and inode generation. The length is fixed and fits in one sector."""
+"""The format of a marker file, which has a fixed length and fits in one disk sector.
+
+The fields are the data's lineage and moment, ``RollbackMarker.copied``, and the marker's own inode number and inode
+generation.
+"""
 _GET_GENERATION: Final = 0x80087601
-"""FS_IOC_GETVERSION from <linux/fs.h>. A reused inode number has a different generation."""
+"""The ioctl FS_IOC_GETVERSION from <linux/fs.h>.
+
+It returns a file's inode generation, which distinguishes files that have used the same inode number.
+"""
 
 
 @attrs.frozen(order=True)
@@ -47,8 +54,8 @@ class FileGeneration:
 class RollbackMarker:
     """The contents of a marker file.
 
-    ``moment`` is the data file's change counter. ``copied`` is a value of that counter that is known to have reached
-    the main data file, and not just its write-ahead log.
+    ``place`` holds the data file's ID and change counter. ``copied`` is a value of that counter whose changes are known
+    to be in the main data file, and not only in its write-ahead log.
     """
 
     place: FileGeneration
@@ -70,7 +77,8 @@ class RollbackMarkers:
     def doubt(self, place: FileGeneration | None) -> str:
         """Return the reason to suspect that the data file was replaced, or "" if there is none.
 
-        ``place`` is the generation found in the file. The reason is worded as part of a sentence.
+        ``place`` is the generation found in the file. The reason is a clause for use in a log message, such as "it is a
+        backup".
         """
         marks = [mark for _, mark in self.read()]
         if place is not None and not place.lineage:
@@ -90,8 +98,8 @@ class RollbackMarkers:
     def begin(self, place: FileGeneration) -> None:
         """Create the marker for this run of the process, and delete the other markers.
 
-        The data file's generation must be ``place`` or later. If the disk is full, the latest marker is reused instead.
-        Raises ``OSError``.
+        The marker records ``place``, so the data file must already have reached that generation. If the disk is full,
+        the latest marker is reused instead. Raises ``OSError``.
         """
         others = [path for path, _ in self.read()]
         path = f"{self.path}{MARK_SUFFIX}{place.moment}"
@@ -117,7 +125,7 @@ class RollbackMarkers:
     def write(self, moment: int, copied: int) -> None:
         """Record the data file's progress in the marker.
 
-        ``moment`` is the latest counter value that is on disk. ``copied`` is the latest that is in the main file
+        ``moment`` is the latest counter value that is on disk. ``copied`` is the latest value that is in the main file
         itself, and not only in its write-ahead log.
         """
         self.moment = moment
@@ -130,7 +138,7 @@ class RollbackMarkers:
                 raise
 
     def forget(self) -> None:
-        """Delete all markers, because the generation could not be recorded in the data file."""
+        """Delete all markers. Call this if the generation could not be recorded in the data file."""
         self.close()
         for path, _ in self.read():
             os.unlink(path)

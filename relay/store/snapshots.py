@@ -2,18 +2,23 @@ r"""Raft snapshot files. Each is written atomically, and the newest two of each 
 
 File format, with all integers little-endian::
 
-    | magic 8 "RLYSNP\\r\\n" | version u32 | group u32 | index u64 | term u64 | metadata len u32 | crc u32 | metadata |
+    | magic 8 "RLYSNP\r\n" | version u32 | group u32 | index u64 | term u64 | metadata len u32 | crc u32 | metadata |
     | len u32 | crc u32 | chunk |   repeated, len > 0
     | 0 u32   | chunks u32 | bytes u64 | sha256 32 |
 
-``crc`` is a CRC-32C. In the header it covers the preceding fields and the metadata. Each chunk has its own, so a reader
-that streams a snapshot to another node detects corruption at that chunk. The SHA-256 covers everything before it.
-``metadata`` is the encoded configuration state. The file name is ``group-index-term.snap``, in hexadecimal.
+``crc`` is a CRC-32C. In the header, it covers the preceding fields and the metadata. Each chunk has its own CRC, so a
+reader that streams a snapshot to another node detects corruption as soon as it reaches the damaged chunk. The SHA-256
+covers everything before it. ``metadata`` is the group's encoded membership (``ConfState``). The file name is
+``group-index-term.snap``, with the numbers in hexadecimal.
 
-A snapshot is written to a uniquely numbered ``.tmp`` file, because a node may create one while receiving the same one
-from its leader. The file is synced and renamed, the directory is synced, and older snapshots are deleted. Compact the
-log only up to the older of the two snapshots (:meth:`SnapshotStore.oldest_kept`), so that the node can still start if
-the newer one is corrupt. As in the log, an fsync error terminates the process; a full disk fails only that snapshot.
+A snapshot is first written to a ``.tmp`` file. That file has a unique number in its name, because a node may be taking
+a snapshot while it receives the same snapshot from its leader. The file is then synced and renamed, the directory is
+synced, and older snapshots are deleted.
+
+Compact the log only up to the older of the two snapshots (:meth:`SnapshotStore.oldest_kept`), so that the node can
+still start if the newer one is corrupt.
+
+An fsync error terminates the process, as it does in the write-ahead log. A full disk only makes that one snapshot fail.
 """
 
 from __future__ import annotations
@@ -257,7 +262,8 @@ class SnapshotStore:
         """Create the directory if needed, delete unfinished snapshots and sync the directory.
 
         The sync matters if the previous process was killed just after renaming a snapshot. The new name may then exist
-        only in the page cache. If the Raft log were compacted up to that snapshot, a power failure could lose both.
+        only in the page cache. If the Raft log were compacted up to that snapshot, a power failure could lose both the
+        snapshot and the compacted entries.
         """
         self.files.make_directory(self.directory)
         names = self.files.list(self.directory)
@@ -307,7 +313,7 @@ class SnapshotStore:
         return None, damaged
 
     def oldest_kept(self, group: int) -> int:
-        """Return the index up to which the group's log may be compacted, or 0 with fewer than two snapshots."""
+        """Return the index up to which the group's log may be compacted, or 0 until it has two snapshots."""
         kept = self.kept(group)
         return kept[KEPT - 1].position if len(kept) >= KEPT else 0
 
@@ -321,7 +327,7 @@ class SnapshotStore:
                 self.files.sync_directory(self.directory)
 
     def remove_group(self, group: int) -> None:
-        """Remove all snapshots of a group that left this node."""
+        """Delete all snapshots of a group that no longer runs on this node."""
         with self.fatal():
             for identity in self.kept(group):
                 self.files.unlink(os.path.join(self.directory, identity.file_name))

@@ -1,12 +1,14 @@
 """In-memory channel history: one list of publications per channel, in offset order.
 
-::
+Trimming replaces the oldest publications with None, and ``start`` is the index of the first one that remains. These
+empty slots are deleted once they make up half of the list. Expired publications are removed from anywhere in the list,
+so the offsets may have gaps. In this example, ``start`` is 2 and publication 10 has expired::
 
-    publications  [None None 7 8 9 11 12]        publication 10 has expired
-                   ╰ start ─╯                    the trimmed prefix is deleted once it is half of the list
+    [None, None, 7, 8, 9, 11, 12]
 
-A publication is stored either as an encoded frame or as the parts of one. Most are never read, so the parts are joined
-only on reading. Publications from one session share the sender section, and all share the channel name.
+A publication is stored either as an encoded frame or as the separate parts of a frame. Most publications are never read
+back, so the parts are joined only when they are needed. Keeping the parts separate also saves memory: publications from
+one session share the bytes that identify the sender, and all of them share the channel name.
 """
 
 from __future__ import annotations
@@ -35,21 +37,28 @@ from relay.wire.binary import FIELD_SECTION_BYTES_MAX, HEADER_BYTES, NAME_BYTES_
 from relay.wire.message import Message, Sender
 
 EPOCH_BYTES: Final = 8
-"""Random bytes in an epoch; enough that two logs of a channel never collide by chance."""
+"""The number of random bytes in an epoch, which is the ID of a channel's history.
+
+It is large enough that a channel never gets the same epoch twice by chance.
+"""
 CUT_MIN: Final = 64
-"""Minimum length of the trimmed prefix before it is deleted from the list."""
+"""The minimum number of trimmed slots at the start of a list before they are deleted from it."""
 SWEEP_CHANNELS: Final = 2000
-"""Channels checked per sweep. This takes under a millisecond when there is nothing to trim."""
+"""The number of channels that one sweep checks.
+
+Checking them takes under a millisecond when there is nothing to trim.
+"""
 SWEEP_MESSAGES: Final = 50_000
-"""Publications that one sweep scans for expiry before leaving the remaining channels to the next sweep."""
+"""The number of publications that one sweep may scan for expiry. Any remaining channels wait for the next sweep."""
 
 SLACK_SHARE: Final = 8
 SLACK_MAX: Final = 64
 SLACK_BYTES_MAX: Final = 65_536
 """The most bytes by which a channel may exceed its retention limit.
 
-``keep`` lets a channel grow an eighth beyond its retention limits, up to a maximum count and size, and then trims it in
-one batch. Readers never see the excess.
+Trimming is cheaper in batches. ``MemoryHistory.keep`` therefore lets a channel exceed its retention limits by an
+eighth, but by no more than ``SLACK_MAX`` publications or this many bytes, before it trims the channel. Readers never
+see the excess.
 """
 UNLIMITED: Final = 1 << 63
 FRAME_BYTES_BUT_BODY: Final = HEADER_BYTES + NAME_BYTES_MAX + FIELD_SECTION_BYTES_MAX
@@ -65,7 +74,7 @@ class UnencodedPublication(msgspec.Struct, frozen=True, gc=False):
 
     Attributes:
         size: Length of the encoded frame.
-        section: The encoded sender section.
+        section: The encoded part of the frame that identifies the sender.
     """
 
     offset: int
@@ -86,7 +95,8 @@ class UnencodedPublication(msgspec.Struct, frozen=True, gc=False):
 class ChannelLog:
     """The history of one channel.
 
-    ``number`` is unique within the store. ``kept`` and ``bytes`` count the publications from index ``start`` on.
+    ``number`` identifies the channel within the store. ``kept`` is the number of publications that have not been
+    trimmed, and ``bytes`` is their total size.
     """
 
     __slots__ = (
@@ -197,7 +207,11 @@ class MemoryHistory:
     """
 
     always_reports_purges = False
-    """Whether every result includes the purge counter, which is all that distinguishes this store from others."""
+    """Whether every read result includes the counter of deleted channels (see ``relay.store.purge_counters``).
+
+    By default, it is included only in reads from the start. A subclass sets this if clients need the counter to tell
+    one store from another.
+    """
 
     def __init__(
         self, options: Store, budget: StorageQuota, now_ms: Callable[[], int], random_bytes: Callable[[int], bytes],

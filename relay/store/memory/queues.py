@@ -29,10 +29,11 @@ from relay.store.memory.idempotency import IdempotencyCache
 from relay.store.quota import FORGET_SHARE, OVERHEAD_BYTES, READ_BYTES_MAX, StorageQuota
 
 CUT_MIN: Final = 64
-"""The list of numbers is compacted once removed messages outnumber the remaining ones by this many."""
+"""A queue's list of message numbers is compacted once it has this many more removed messages than remaining ones."""
 SWEEP_QUEUES: Final = 2000
+"""The maximum number of queues that one sweep visits."""
 SWEEP_MESSAGES: Final = 20_000
-"""Limits per sweep: the queues visited, and the messages scanned in queues that have expiring ones."""
+"""The number of messages that one sweep may scan. Only queues that contain expiring messages are scanned."""
 EXPIRED_GRACE_MS: Final = 10_000
 """Delay before an expired message is deleted, which gives the dispatcher time to dead-letter it."""
 

@@ -1,9 +1,11 @@
 """Multi-row SQL statements, which minimize the number of SQLite steps.
 
-Python's sqlite3 releases the GIL around each step of a statement, and the writer thread must then wait for the reactor
-thread to release it. At one row per step, a busy reactor makes a commit ten times slower. Small batches therefore use a
-single statement, larger ones are split into powers of two up to ``ROWS_MAX``, and query results come back as one
-string::
+Python's sqlite3 module releases the GIL during each step of a statement. To get it back, the writer thread has to wait
+for the reactor thread. If every row takes a step, a busy reactor therefore makes a commit ten times slower.
+
+To avoid this, queries return all their results in one string, and each write statement handles many rows. A small batch
+of rows uses a single statement. A larger batch is split into statements whose row counts are powers of two, up to
+``ROWS_MAX``, with one more statement for the remainder::
 
     17 rows ─▶ one statement with 17 rows
     77 rows ─▶ one statement with 64 rows, one with 13
@@ -17,20 +19,23 @@ from itertools import chain
 from typing import Any, Final
 
 ROWS_MAX: Final = 512
-"""The maximum number of rows per statement. Twice as many would be no faster, and each distinct row count needs its own
-parsed statement.
+"""The maximum number of rows per statement.
+
+Doubling the limit would not be any faster, and would add another large statement that has to be parsed and cached.
 """
 EXACT_MAX: Final = 20
-"""Batches up to this size use one statement, because latency-sensitive commits are small. Each statement stays
-prepared, which costs 1 KB per row plus the values last bound to it.
+"""A batch with at most this many rows is written with a single statement.
+
+Small batches get this treatment because the commits that need low latency are small. The limit is low because the
+statement for each row count stays prepared, which costs 1 KB per row plus the values that were last bound to it.
 """
 VARIABLES_MAX: Final = 32_766
 """SQLite's default compile-time limit on the variables in a statement."""
 INSERT: Final = "INSERT OR ROLLBACK INTO"
 """The start of every INSERT statement.
 
-The writer rolls back the whole transaction after any error. Saying so with OR ROLLBACK saves SQLite from copying each
-changed page to a statement journal.
+The writer rolls back the whole transaction after any error. OR ROLLBACK tells SQLite that it will never have to undo
+just one statement, so it does not copy each changed page to a statement journal.
 """
 
 # sqlite3 looks for an adapter for every type except int, float, str and bytearray, and a failed lookup costs more than

@@ -1,14 +1,15 @@
 """Checkpoints SQLite's write-ahead log, bounds its size, and avoids the WAL-reset bug.
 
-SQLite 3.7.0 to 3.51.2 can lose committed pages (fixed in 3.51.3, and backported to 3.50.7 and 3.44.6). The bug needs a
-checkpoint that starts when the log is already fully checkpointed, while a concurrent commit resets the log. The
-checkpoint mistakes the new log for the old one, and marks frames as copied that were not.
+SQLite 3.7.0 to 3.51.2 can lose committed pages (fixed in 3.51.3, and backported to 3.50.7 and 3.44.6). The bug occurs
+if a checkpoint starts when the log is already fully checkpointed, and a concurrent commit then resets the log. The
+checkpoint mistakes the new log for the old one, and marks frames as copied although it has not copied them.
 
-:class:`Checkpointer` therefore starts a checkpoint only if something was logged since the last complete one. The first
-transaction after a complete checkpoint always changes a row. That transaction is reported to the checkpointer both
-before and after its COMMIT, because a checkpoint may run concurrently::
+:class:`Checkpointer` therefore starts a checkpoint only if something was logged since the last complete one. To track
+this, the writer makes sure that the first transaction after a complete checkpoint changes a row, and so writes to the
+log. Because a checkpoint may be running in another thread, the writer notifies the checkpointer both before and after
+that transaction's COMMIT::
 
-    idle ─▶ begun = 7 ─▶ COMMIT ─▶ ended = 7 ─▶ a checkpoint may start ─▶ it completes: copied = begun ─▶ idle
+    idle ─▶ begin() ─▶ COMMIT ─▶ end() ─▶ a checkpoint may start ─▶ it copies the whole log ─▶ idle
 
 Other programs that write to or checkpoint the file can still trigger the bug, so the store warns about affected
 versions at start-up.
@@ -24,8 +25,9 @@ from typing import Final
 from relay.store.sqlite.errors import StoreFailed, is_busy, is_full
 
 WRITER_CHECKPOINT_FACTOR: Final = 4
-"""When the log reaches this multiple of ``store.wal_bytes``, the writer thread checkpoints it. SQLite truncates a
-longer log to this size when it resets it.
+"""The writer thread runs a checkpoint itself when the log reaches this multiple of ``store.wal_bytes``.
+
+When SQLite resets the log, it also truncates the log file to that size.
 """
 WAL_RESET_FIXED: Final = (3, 51, 3)
 WAL_RESET_FIXED_BRANCHES: Final = {(3, 50): 7, (3, 44): 6}
@@ -61,9 +63,9 @@ class Checkpointer:
         self._ended = moment
         self._copied = moment
         self.synced = moment
-        """A moment at which the file was fully checkpointed and synced."""
+        """A value of the commit counter at which the file was fully checkpointed and synced."""
         self.steps = 0
-        """Incremented by the writer before and after each COMMIT, so it is odd while one is running."""
+        """A counter that the writer increments before and after each COMMIT. It is therefore odd during a COMMIT."""
 
     @property
     def idle(self) -> bool:
@@ -85,7 +87,7 @@ class Checkpointer:
             by_writer: Whether the caller is the writer thread, in which case no commit can run concurrently.
 
         Returns:
-            The bytes of the log in use, checkpointed or not, or 0 if nothing was done.
+            The number of bytes in the log, including those already checkpointed, or 0 if no checkpoint was run.
 
         Raises:
             StoreFailed: For any error other than a full disk or a locked file.

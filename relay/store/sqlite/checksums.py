@@ -5,8 +5,8 @@ Every row with a message has a ``checksum`` column::
     checksum = (CRC-32C of the message + its numeric columns + CRC-32C of its text column) mod (2^31 - 1)
 
 The numeric columns are added, not hashed. That keeps the write path cheap, and lets SQL adjust the checksum when it
-changes a column, without reading the message (see ``adjusted``). No power of two is a multiple of the modulus, so a
-flipped bit in any of them changes the sum.
+changes a column, without reading the message (see ``adjusted``). Flipping a bit in a numeric column changes the sum by
+a power of two. No power of two is a multiple of the modulus, so the checksum changes too.
 
 Rows that were written before schema version 5 have the checksum ``MISSING``, until ``ChecksumBackfill`` reaches them.
 """
@@ -25,10 +25,14 @@ from relay.store.sqlite.bulk_statements import BulkStatement
 MODULUS: Final = (1 << 31) - 1
 MISSING: Final = -1
 PAGE_ROWS: Final = 2000
+"""The maximum number of rows that ``scan`` reads at a time."""
 PAGE_BYTES: Final = 4 << 20
-"""The limits on the rows that a scan reads at a time."""
+"""The approximate maximum size of the messages that ``scan`` reads at a time."""
 BACKFILL: Final = "unsummed."
-"""The prefix of the counters that name the tables in which checksums are still missing."""
+"""The prefix of the rows in the ``counters`` table that mark unfinished backfills.
+
+For example, ``unsummed.messages`` exists while some rows of ``messages`` may still lack a checksum.
+"""
 
 
 class ChecksumMismatch(sqlite3.DatabaseError):
@@ -81,14 +85,20 @@ def is_intact(stored: object, message: object, numbers: int, text: str = "") -> 
 
 
 def adjusted(stored: str, before: Sequence[str], after: Sequence[str]) -> str:
-    """Return SQL for the checksum ``stored`` once the columns ``before`` have been replaced by the values ``after``."""
+    """Return an SQL expression for a row's new checksum when some of its numeric columns change.
+
+    ``stored`` is the column with the old checksum. ``before`` and ``after`` are SQL expressions for the old and new
+    values.
+    """
     terms = [*(f" - {each} % {MODULUS}" for each in before), *(f" + {each} % {MODULUS}" for each in after)]
     total = f"(({stored}{''.join(terms)}) % {MODULUS} + {MODULUS}) % {MODULUS}"
     return f"CASE {stored} WHEN {MISSING} THEN {MISSING} ELSE {total} END"
 
 
 def scan(connection: sqlite3.Connection, table: CheckedTable, after: Sequence[Any]) -> list[ScannedRow]:
-    """Read the next rows after the key ``after``, which is empty at the start. Return [] at the end of the table.
+    """Read the next page of rows whose primary key is greater than ``after``.
+
+    Pass an empty ``after`` to start at the beginning. The result is [] at the end of the table.
 
     The query returns a single row, so that it takes the GIL only once (see ``bulk_statements``).
     """

@@ -28,7 +28,8 @@ PROBE_SUFFIX: Final = ".room"
 PROBE_BYTES: Final = 65_536
 """The size of the test write that checks for a full disk.
 
-This is more than SQLite writes at once, so a failed test write shows that SQLite had little or no space either.
+The test write is larger than any single write by SQLite. If SQLite's write failed for lack of space, the test write
+therefore fails too.
 """
 PERHAPS_FULL: Final = (sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_CANTOPEN)
 

@@ -19,11 +19,15 @@ from relay.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, SCHEMA, TABLES
 EXIT_STATUS_FATAL: Final = 70
 """EX_SOFTWARE from sysexits.h. The write-ahead log uses the same status."""
 CHECK_BYTES_MAX: Final = 33_554_432
-"""Files up to this size are fully checked at start-up, which takes a tenth of a second. In larger files, corruption is
-found only when it is read, and then terminates the process.
+"""Files up to this size are fully checked at start-up, which takes a tenth of a second.
+
+In a larger file, structural corruption is found only when the damaged part is read. The process then terminates.
 """
 PAGE_BYTES: Final = 4096
-"""A commit writes whole pages to the WAL. With this small size, a single publication costs two pages, or 8 KiB."""
+"""The database's page size.
+
+It is small because a commit writes whole pages to the WAL. A single publication costs two pages, or 8 KiB.
+"""
 LOCK_SUFFIX: Final = ".lock"
 LINEAGE_BYTES: Final = 7
 """The number of random bytes in a file's ID (its "lineage"), which must fit in a SQLite integer."""
@@ -35,7 +39,10 @@ A running node sorts little data. Migrations and tools sort whole tables, so the
 
 
 def end_process(error: BaseException) -> NoReturn:
-    """Print ``error`` and exit immediately, so that no further write is acknowledged. The default ``on_fatal``."""
+    """Print ``error`` and exit immediately, so that no further write is acknowledged.
+
+    This is the default ``on_fatal`` callback.
+    """
     try:
         os.write(2, f"relay: fatal: store: {type(error).__name__}: {error}\n".encode())
     finally:  # exit even if standard error is closed
@@ -111,10 +118,10 @@ class StoreFile:
             self.marks.write(next_moment(connection, self.marks.lineage, in_use=False), 0)
 
     def replace(self, source: str) -> sqlite3.Connection:
-        """Put the database ``source`` in the file's place, and return the writer's connection to it.
+        """Replace the file with the database at ``source``, and return a new connection for the writer.
 
-        All connections must be closed, and the lock stays held. Raises ``ConfigError``, ``sqlite3.Error`` or
-        ``OSError``.
+        Close all connections before calling this. The lock remains held throughout. Raises ``ConfigError``,
+        ``sqlite3.Error`` or ``OSError``.
         """
         files = OsFileSystem()
         for suffix in ("-wal", "-shm"):
@@ -185,9 +192,9 @@ class StoreFile:
 def _checkpoint_wal(connection: sqlite3.Connection, path: str) -> bool:
     """Checkpoint and sync the previous run's WAL before serving any data. Return whether that completed.
 
-    A killed process leaves commits that exist only in the page cache. Syncing them is not enough: if an earlier sync
-    failed, the next may report success without writing anything. The checkpoint writes the commits again, to the main
-    file.
+    A killed process leaves commits that exist only in the page cache. Syncing them is not enough, because if an earlier
+    sync failed, the next one may report success without writing anything. The checkpoint avoids that problem by writing
+    the commits again, this time to the main file.
     """
     try:
         busy: int = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]

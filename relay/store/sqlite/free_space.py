@@ -1,9 +1,10 @@
 """Enforces ``store.file_bytes_max`` by tracking an estimate of the space left in the database file.
 
 The estimate is the limit minus the pages in use. Writers decrement it, and it is periodically measured again. Pages
-freed by trimming and acknowledgements count as free space, although the file does not shrink. SQLite's own hard limit,
-``max_page_count``, is set higher, so that acknowledgements and trimming can still allocate a temporary page while
-publications are being rejected.
+freed by trimming and acknowledgements count as free space, although the file does not shrink.
+
+Deleting rows can briefly need extra pages. SQLite's own hard limit, ``max_page_count``, is therefore set higher than
+``store.file_bytes_max``, so that acknowledgements and trimming still work while new publications are being rejected.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class FreeSpace:
 
     Attributes:
         bytes: The estimated free space.
-        refusing: The reason for rejecting all new data after the disk filled up, or "".
+        refusing: The error message with which all new data is rejected while the disk is full, or "".
     """
 
     def __init__(self, connection: sqlite3.Connection, path: str, file_bytes_max: int) -> None:

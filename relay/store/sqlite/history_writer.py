@@ -27,7 +27,10 @@ _RETAIN: Final = BulkStatement("REPLACE INTO retained VALUES {rows}", 7)
 
 
 class _PackedRow:
-    """A buffered row, to which a later run may add frames. ``last`` is the offset of its last frame."""
+    """A row that has not been written yet, and to which further consecutive publications may be added.
+
+    ``last`` is the offset of its last publication.
+    """
 
     __slots__ = ("at_ms", "expires_ms", "frames", "last", "size")
 
@@ -61,7 +64,7 @@ class ChannelWriter:
         self._retained: dict[int, tuple[Any, ...]] = {}
         self._packed: dict[ChannelRow, _PackedRow] = {}
         self.saved_rows = 0
-        """The number of publications that have needed no row of their own, since the trimmer last reset it."""
+        """The number of rows that packing has saved. ``Trimmer.keep_pace`` reads this counter and resets it."""
         self.over: dict[ChannelRow, None] = {}
         """Channels that exceed their retention limits and need trimming."""
 
@@ -130,7 +133,10 @@ class ChannelWriter:
                 self._retain(channel, each)
 
     def _pack(self, channel: ChannelRow, run: HistoryAppend, frames: Sequence[bytes], size: int) -> None:
-        """Buffer a run in the channel's latest row if it continues that row, and otherwise in a new one."""
+        """Add a run (consecutive publications that were appended together) to the channel's buffered row.
+
+        A new row is started if the run has different timestamps, does not directly follow the row, or does not fit.
+        """
         row = self._packed.get(channel)
         start = run.at_ms, run.expires_ms, run.offset - 1
         if row is None or (row.at_ms, row.expires_ms, row.last) != start or row.size + size > ROW_BYTES_MAX:
@@ -152,7 +158,10 @@ class ChannelWriter:
             self.saved_rows += more
 
     def _append_singly(self, run: HistoryAppend) -> None:
-        """Append the frames of a run that may not fit as a whole, up to the first one that is rejected."""
+        """Append the publications of ``run`` one at a time, stopping at the first that is rejected.
+
+        This is used when the store may have space for only some of them.
+        """
         for index, each in enumerate(run.split()):
             self.append((each,))
             if each.error is not None:

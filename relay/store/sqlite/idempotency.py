@@ -1,9 +1,8 @@
-"""Idempotency keys in SQLite, read with one query per transaction and written as part of it.
+"""Stores idempotency keys in SQLite, in the same transaction as the messages that they identify.
 
-::
-
-    look_up([(realm, owner, key), …])  ─▶ find(owner, key, window_ms) …  add(…) …  ─▶ flush
-         one query for all keys            also sees keys added by this transaction
+At the start of a transaction, the writer passes all the keys that it will need to ``look_up``, which loads them with
+one query. It then calls ``find`` and ``add`` for each message, and ``flush`` before it commits. ``find`` also sees the
+keys that were added earlier in the same transaction.
 """
 
 from __future__ import annotations
@@ -57,7 +56,8 @@ class IdempotencyKeys:
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
         """Return the position and digest stored under ``key``, or None if the key is unknown or has expired.
 
-        ``window_ms`` is the current idempotency window. The key is assumed to have been stored with the same window.
+        ``window_ms`` is the time for which keys are currently remembered (the idempotency window). The key is assumed
+        to have been stored with the same window.
         """
         place, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
         return (place, digest) if until_ms and until_ms > self._age_clock.end_ms(window_ms) else None
@@ -88,7 +88,7 @@ class IdempotencyKeys:
     def trim(self, rows_max: int) -> int:
         """Delete up to ``rows_max`` keys, and return how many were deleted.
 
-        Expired keys go first. If there are still too many keys, the oldest go next.
+        Expired keys are deleted first. If there are still too many keys, those closest to expiry are deleted next.
         """
         removed = self._remove(self._age_clock.end_ms(KEYS_MS), rows_max)
         surplus = min(self._count - self._keys_max, rows_max - removed)

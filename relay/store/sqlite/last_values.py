@@ -1,6 +1,6 @@
 """Stores last values (retained messages) in SQLite, for channels that have no history.
 
-The core holds all last values in memory. They are written in the background and read once, when the store opens.
+A running node holds all last values in memory. They are written in the background and read once, when the store opens.
 Channels that do have a history keep their last values in the ``retained`` table, which this module only reads.
 
 In a cluster, last values arrive through the Raft log and are stored by ``write``. ``ReplicaLastValues`` reads them once
@@ -31,8 +31,10 @@ if TYPE_CHECKING:
 _KEEP: Final = BulkStatement("REPLACE INTO last_values VALUES {rows}", 6)
 _REMOVE: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel) IN (VALUES {rows})", 2)
 _EXPIRED: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel, expires_ms) IN (VALUES {rows})", 3)
-"""Deletes expired last values. The expiry time must match too, which protects a newer value that has arrived through
-the Raft log.
+"""Deletes expired last values.
+
+A row is deleted only if its expiry time matches too. This protects a newer value for the same channel that has arrived
+through the Raft log.
 """
 _ALL: Final = (
     "SELECT r.name, l.channel, l.frame, l.at_ms, l.expires_ms, 0, '', l.checksum, 0, l.channel"
@@ -73,7 +75,10 @@ class ReplicaLastValues(SqliteLastValues):
     """The last values in a Raft replica."""
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Ignore values that this node considers expired. A replica deletes them by the time in its log."""
+        """Accept the values that this node considers expired, and do nothing with them.
+
+        A replica deletes expired values according to the time recorded in its Raft log, not this node's clock.
+        """
         done(None)
 
     def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:

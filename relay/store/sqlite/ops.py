@@ -1,10 +1,10 @@
 """Write operations for the SQLite store, created and completed in the reactor and executed by the writer thread.
 
-::
+The reactor thread queues an operation. The writer thread calls its ``write`` method in a transaction, and commits. The
+reactor thread then calls its ``complete`` method.
 
-    reactor ─▶ queue ─▶ writer: write (in a transaction) ─▶ COMMIT ─▶ reactor: complete
-                                if the disk is full: reset, then write again with new data rejected
-                                if the transaction is not stored: fail
+If the disk is full, the writer calls ``reset`` and then ``write`` again, this time rejecting any new data. If the
+transaction cannot be stored at all, the writer calls ``fail``.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ class Op:
     """Base class for write operations.
 
     Attributes:
-        size: Bytes charged against the limit on pending writes.
-        messages: Messages charged against the limit per transaction.
+        size: The number of bytes that the operation counts towards the limit on pending writes.
+        messages: The number of messages that it counts towards the limit on messages per transaction.
         refused: Whether it was rejected on submission. If so, it is completed without being written.
     """
 

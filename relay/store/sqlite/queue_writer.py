@@ -67,9 +67,9 @@ _REVIVE: Final = BulkStatement(
 class QueueWriter:
     """Enqueues and settles messages, and purges and pauses queues. It runs in the writer thread.
 
-    A put enqueues a message. A settlement records the outcome of a delivery, such as an acknowledgement. Consecutive
-    puts are buffered, and so are consecutive settlements with the same action. The buffer is written when a different
-    kind of operation arrives or ``flush`` is called.
+    A *put* enqueues a message. A *settlement* records the outcome of a delivery, such as an acknowledgement.
+    Consecutive puts are buffered, and so are consecutive settlements with the same action. The buffer is written when a
+    different kind of operation arrives or ``flush`` is called.
     """
 
     def __init__(
@@ -141,8 +141,9 @@ class QueueWriter:
         """Buffer a batch of settlements, such as acknowledgements, retries and dead-lettering.
 
         Args:
-            expired_ms: A message that expired by this time does not become a dead letter, even if it has not been
-                deleted yet. Replicas need this to agree, because each deletes expired messages at its own pace.
+            expired_ms: A message that expired by this time is treated as missing, instead of becoming a dead letter.
+                Each Raft replica deletes expired messages at its own pace, so without this rule the replicas would
+                disagree about whether the message still exists.
         """
         self._write_puts()
         names = self._names
@@ -263,7 +264,7 @@ class QueueWriter:
         self._write_settled(table, found)
 
     def _count(self, queue: QueueRow, size: int) -> None:
-        """Update the queue's counters after the current settlement action is applied to a message of ``size`` bytes."""
+        """Update the queue's counters for one settled message of ``size`` bytes."""
         action = self._action
         if action == RETRY:
             return
@@ -279,7 +280,7 @@ class QueueWriter:
         queue.dead_bytes += dead * size
 
     def _write_settled(self, table: str, found: list[tuple[int, QueueRow, QueueSettlement]]) -> None:
-        """Apply the current action to the (row ID, queue, settlement) entries in ``found``."""
+        """Apply the action of the buffered settlements to the (row ID, queue, settlement) entries in ``found``."""
         connection = self._connection
         if self._action == RETRY:
             _POSTPONE.run(connection, [(row, each.deliveries, each.due_ms) for row, _, each in found])

@@ -80,7 +80,7 @@ _COUNTS: Final = (
     f"SELECT json_group_object(name, count) FROM ({_STORED} AND n.name IN (SELECT value FROM json_each(?)))"
 )
 NAMES_MAX: Final = 1000
-"""The number of channel names in one query, which keeps other reads from waiting for long."""
+"""The maximum number of channel names that one query returns, so that other reads do not have to wait long."""
 _SEEN: Final = "SELECT u.seen_ms FROM realms r JOIN users u ON u.realm = r.id WHERE r.name = ? AND u.user = ?"
 _FORGOTTEN: Final = "SELECT ifnull(sum(value), 0) FROM counters WHERE name IN (?, ?)"
 _OFFSET_MAX: Final = (1 << 63) - 1
@@ -266,7 +266,10 @@ def _rows(channel: int, text: str | None, frames: bytes | None, backwards: bool)
 
 
 def _page(found: Iterable[Publication], after: int, before: int, limit: int, bytes_max: int) -> tuple[Publication, ...]:
-    """Select the publications between two offsets. The one that reaches a limit is the last."""
+    """Select the publications whose offsets lie strictly between ``after`` and ``before``.
+
+    The page ends with the publication that makes it reach ``limit`` publications or ``bytes_max`` bytes.
+    """
     page: list[Publication] = []
     size = 0
     for each in found:

@@ -1,7 +1,7 @@
-"""Deletes rows that exceed a retention limit, have expired or were purged. Each commit deletes a few.
+"""Deletes rows that exceed a retention limit, have expired or were purged. Each transaction deletes a few.
 
-Every transaction trims the channels that are well over their retention limit. A periodic tick schedules the other
-tasks:
+Every transaction trims the channels that are well over their retention limit. A periodic timer (the *tick*) schedules
+the other tasks:
 
 - trimming channels to their exact limit
 - deleting expired publications, last values, queue messages and idempotency keys
@@ -36,26 +36,27 @@ if TYPE_CHECKING:
     from relay.store.sqlite.history_writer import ChannelWriter
 
 ROWS_MAX: Final = 500
-"""Rows to delete in one step while an append is waiting for space."""
+"""The maximum number of rows to delete in order to make space for one append."""
 SLACK_SHARE: Final = 8
 SLACK_MIN: Final = 16
 SLACK_MAX: Final = 1000
 SLACK_BYTES_MIN: Final = 16_384
-"""Between ticks, a channel may exceed its retention limit by an eighth. These constants bound that margin.
+"""The smallest margin, in bytes, by which a channel may exceed its size limit between ticks.
 
-Deleting many publications at once costs no more than deleting one.
+Deleting many publications at once costs no more than deleting one, so a channel may exceed its retention limits by an
+eighth before it is trimmed. For the number of publications, ``SLACK_MIN`` and ``SLACK_MAX`` bound that margin.
 """
 OVER_MAX: Final = 64
 """Maximum number of channels trimmed per transaction."""
 SHARE_MIN: Final = 50
 """The minimum number of rows to delete from one channel in a trimming step.
 
-Several channels are trimmed together and share the budget ``store.trim_rows``. Their publications are interleaved in
-the same pages, so each page is then written only once. Deleting fewer rows than this would not justify writing the
-channel's index page.
+The publications of different channels are interleaved in the same pages. Several channels are therefore trimmed
+together, so that each page is written only once. They share the limit of ``store.trim_rows`` rows. Trimming a channel
+also rewrites its index page, which is not worthwhile for fewer rows than this.
 """
 SWEEP_CHANNELS: Final = 1000
-"""Channels checked for age per tick, so 100,000 channels take 100 ticks."""
+"""The number of channels that are checked for old publications in each tick. 100,000 channels take 100 ticks."""
 USERS_EVERY: Final = 60
 """The number of ticks between two counts of the users. Counting takes a few milliseconds per 100,000 users."""
 
@@ -158,10 +159,10 @@ class Trimmer:
         self._exact.clear()
 
     def keep_pace(self) -> None:
-        """Begin a transaction with an additional step if the previous one stored packed rows.
+        """Do extra trimming at the start of a transaction if the previous transaction stored packed rows.
 
-        Such a transaction can add far more publications than ``step`` removes. Deleting first also lets the new rows
-        reuse the freed pages, which are then written only once.
+        A packed row holds many publications, so one transaction can add far more publications than ``step`` removes.
+        Trimming before the writes also lets the new rows reuse the freed pages, which are then written only once.
         """
         saved, self._channels.saved_rows = self._channels.saved_rows, 0
         if saved and self._channels.over:
@@ -292,7 +293,11 @@ class Trimmer:
     def _take_expired(
         self, table: str, key: str, owner: str, extra: str, until_ms: int, rows_max: int
     ) -> list[tuple[int, int, int, int]]:
-        """Delete expired rows, and return the realm, owner, column ``extra`` and frame length of each."""
+        """Delete expired rows, and return a tuple for each.
+
+        The tuple holds the row's realm, its values in the columns named by ``owner`` and ``extra``, and its frame
+        length.
+        """
         expired = _EXPIRED.format(table=table)
         text = self._connection.execute(
             f"SELECT group_concat(realm || ',' || owner || ',' || extra || ',' || size) FROM (SELECT realm,"
@@ -361,7 +366,8 @@ def prune(
 ) -> int:
     """Delete up to ``rows_max`` publications that exceed a channel's retention, and return how many were deleted.
 
-    The last row may take the count above ``rows_max``. Earlier appends to the channel must have been written.
+    The count can exceed ``rows_max`` if the last row holds several publications. Any buffered appends to the channel
+    must be written before this is called.
     """
     retention = coming.retention
     surplus = channel.kept + coming.more - retention.messages_max if retention.messages_max else 0
@@ -395,9 +401,10 @@ def prune(
 
 
 def _shorten(connection: sqlite3.Connection, key: tuple[int, int, int], count: int, size: int) -> tuple[int, int]:
-    """Remove the oldest publications of a packed row, until they number ``count`` and total ``size`` bytes.
+    """Remove the oldest publications from a packed row: at least ``count`` of them, and at least ``size`` bytes.
 
-    Returns their actual number and size. If they are the whole row, the caller must delete it.
+    Return the number and total size of the publications removed. If that would be all of them, the row is left
+    unchanged, and the caller must delete it.
     """
     select = f"SELECT frame, more, checksum FROM publications {_ONE_ROW}"
     packed, more, stored = connection.execute(select, key).fetchone()
@@ -420,11 +427,11 @@ def cut(
 ) -> dict[ChannelRow, tuple[int, int]]:
     """Delete the oldest ``counts[channel]`` publications of each channel, using two statements in total.
 
-    Earlier appends to the channels must have been written.
+    Any buffered appends to the channels must be written before this is called.
 
     Returns:
-        The rows and the publications deleted per channel. There are fewer than requested if some in the range had
-        already expired, or if the range ends within a packed row.
+        For each channel, the numbers of rows and of publications that were deleted. Fewer publications than requested
+        are deleted if some had already expired, or if the last ones share a row with publications that must stay.
     """
     channels = {each.number: each for each in counts}
     wanted = [(each.realm.number, each.number, count) for each, count in counts.items()]

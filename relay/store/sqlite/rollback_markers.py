@@ -1,17 +1,20 @@
 """Detects that the SQLite file was rolled back, using the markers of ``relay.store.rollback_markers``.
 
 The file stores a random ID, its *lineage*, and a counter, its *moment*. The moment increases at each start and stop,
-and once a second while data is being written. The next start detects these cases::
+and once a second while data is being written. Marker files next to the database record both values. At start-up, the
+node compares the file with its markers::
 
-    the file alone was restored, removed or replaced    a marker has a later moment or another lineage
-    the file alone was copied elsewhere                 there is no marker
-    the directory was restored or copied elsewhere      a marker has the wrong inode, or a newer one remains
-    a backup (relay store backup) was put in place      the lineage is 0
-    an older file was put under a newer WAL             its moment precedes the last complete checkpoint
-    a disk snapshot was restored                        not detected: it looks like a crash
+    What happened                                          How it is detected
+    Only the file was restored, removed or replaced.       A marker has a later moment or a different lineage.
+    Only the file was copied to another place.             There is no marker.
+    The whole directory was restored or copied.            A marker has the wrong inode, or a newer marker remains.
+    A file from ``relay store backup`` was put in place.   The lineage is 0.
+    An older file was placed next to a newer WAL.          Its moment is earlier than the last complete checkpoint.
+    A snapshot of the whole disk was restored.             It is not detected, because it looks like a crash.
 
-After a rollback, :func:`reset_epochs` resets epochs and skips message numbers. Data stored since the copy is lost, and
-clients must not mistake reused offsets and numbers for the ones they have seen.
+A rollback loses the data that was stored after the copy was made, so the offsets and message numbers of that data could
+be assigned again. Clients must not mistake the new messages for ones that they have already seen. :func:`reset_epochs`
+therefore gives every channel a new epoch, and makes queue message numbers skip ahead.
 """
 
 from __future__ import annotations
@@ -87,7 +90,7 @@ def missing_log(connection: sqlite3.Connection, path: str) -> str:
 
 
 def next_moment(connection: sqlite3.Connection, lineage: int, *, in_use: bool, anew: bool = False) -> int:
-    """Record the lineage and in-use flag, then increment the file's generation counter (``moment``) and return it.
+    """Store the file's ID (``lineage``) and whether it is in use. Then increment its change counter and return it.
 
     If ``anew`` is true, also call ``reset_epochs``. Raises ``sqlite3.Error``.
     """
@@ -115,8 +118,8 @@ def reset_epochs(connection: sqlite3.Connection) -> None:
 def _place_without_log(path: str) -> FileGeneration | None:
     """Read the lineage and moment from the main database file, ignoring its WAL.
 
-    Call this only while no other connection is open. Closing the file releases every lock that this process holds on
-    it.
+    Call this only while no other connection is open. With POSIX locks, closing any descriptor for a file releases every
+    lock that the process holds on that file.
     """
     connection = connect(path, 0, without_log=True)
     try:

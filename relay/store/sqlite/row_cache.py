@@ -17,7 +17,10 @@ from relay.store.sqlite.bulk_statements import BulkStatement
 from relay.store.sqlite.schema import FORGOTTEN, PUBLICATIONS
 
 CACHED_MAX: Final = 100_000
-"""Maximum number of cached channels and queues (about 50 MB). Beyond it, the cache is cleared after a commit."""
+"""Maximum number of cached channels and queues (about 50 MB).
+
+If the cache exceeds this size, it is cleared after the next commit.
+"""
 EPOCH_BYTES: Final = 8
 
 _CHANNEL: Final = (
@@ -349,7 +352,7 @@ class RowCache:
         execute("DELETE FROM queues WHERE realm = ? AND queue = ?", (realm.number, queue.number))
 
     def raise_floor(self, number: int) -> None:
-        """Make the queues that are created from now on number their messages from above ``number``."""
+        """Ensure that any queue created from now on uses message numbers greater than ``number``."""
         self._floor = max(self._floor, number)  # not undone by a rollback, which is harmless
         self._connection.execute("REPLACE INTO counters VALUES ('floor', ?)", (self._floor,))
 

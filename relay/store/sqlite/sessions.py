@@ -1,4 +1,6 @@
-"""Stores persistent sessions in SQLite: their state, in named parts, and their undelivered messages.
+"""Stores persistent sessions in SQLite, with their state and their undelivered messages.
+
+A session's state is divided into named *parts*, which can be updated separately.
 
 A message queued for many sessions is stored once, in ``session_frames``, with a reference count.
 """

@@ -60,13 +60,14 @@ class SqliteStore:
     Args:
         now_ms: Returns Unix time in milliseconds. Called from any thread.
         past: Tracks clock steps. If omitted, ``now_ms`` is assumed never to jump.
-        on_fatal: Called, from any thread, with an error that makes the file unusable. The default exits.
+        on_fatal: Called, from any thread, with an error that makes the file unusable. The default callback exits the
+            process.
     """
 
     file_class: type[StoreFile] = StoreFile
     writer_class: type[SqliteWriter] = SqliteWriter
     long_readers = "another program has been reading the store"
-    """Names what can keep SQLite from resetting the WAL, for a warning."""
+    """The likely cause that is given in the warning about a WAL that has grown too large."""
 
     def __init__(
         self,
@@ -214,8 +215,8 @@ class SqliteStore:
         """Queue a write operation.
 
         If more than ``store.waiting_bytes_max`` bytes are pending, the operation is rejected. It still waits in the
-        queue, so that results are reported in order. If the waiting rejections alone exceed that limit, further ones
-        are reported immediately.
+        queue, so that results are reported in order. If the rejected operations in the queue exceed that limit too,
+        further rejections are reported immediately.
         """
         if self._stopped is not None or self.failed is not None:
             op.fail(Unavailable("the store is closed"))
@@ -267,7 +268,7 @@ class SqliteStore:
         for each in questions:
             try:
                 each.complete()
-            except Exception:  # noqa: BLE001 - as above
+            except Exception:  # noqa: BLE001 - one failing callback must not block the others
                 log.failure("error in the callback of a store read")
 
     def closed(self) -> None:
@@ -311,7 +312,10 @@ class SqliteStore:
         self.writer.run(ops)
 
     def run_read(self, question: ReadOp) -> None:
-        """Execute a read. One that meets a damaged message fails, and the others continue. Raises ``sqlite3.Error``."""
+        """Execute a read. Raises ``sqlite3.Error``.
+
+        If the read finds a message that fails its checksum, only that read fails, and the store remains in use.
+        """
         try:
             question.run(self.reader)
         except ChecksumMismatch as error:
@@ -344,7 +348,8 @@ class SqliteStore:
     def _log_space_available(self) -> None:
         """Log that disk space is available again.
 
-        This waits for a whole tick without a full-disk error, because small writes can succeed while large ones fail.
+        The message is logged only after a whole tick has passed without a full-disk error, because small writes can
+        succeed while large ones still fail.
         """
         if self._writer is None:
             return

@@ -7,8 +7,8 @@
                         writer ─ the WAL is large enough ─▶ checkpointer
 
 Writes submitted during a commit go into the next one (group commit). The checkpointer runs concurrently with the
-writer. SQLite resets the WAL only once it is fully checkpointed, so if it keeps growing, the writer checkpoints the
-small remainder itself.
+writer. SQLite resets the WAL only when all of it has been checkpointed, which may never happen while commits keep
+arriving. If the WAL grows too large, the writer therefore pauses to checkpoint the small remainder itself.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class SqliteThreads:
                     store.run_read(each)
                     answered.append(each)
                 self._call_in_loop(store.answered, answered)
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - even a bug must not leave callers waiting
             store.fail(error)
 
     def _run_checkpointer(self) -> None:

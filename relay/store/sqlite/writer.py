@@ -7,8 +7,8 @@
          │ SQLITE_BUSY: ROLLBACK, and fail every operation with ``Unavailable``
          ╰ anything else: raise StoreFailed, and the caller terminates the process
 
-No operation completes before COMMIT returns, which with ``synchronous = FULL`` is after the WAL is synced. Offsets and
-message numbers from a rolled-back transaction are reused, because no client has seen them.
+No operation is reported as complete until COMMIT has returned. With ``synchronous = FULL``, the WAL has been synced by
+then. Offsets and message numbers from a rolled-back transaction are reused, because no client has seen them.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ PAGE_SHARE: Final = 4096
 """Estimated WAL bytes per changed row: one whole page."""
 
 UNFIT: Final = (OverflowError, UnicodeEncodeError)
-"""Raised for integers over 63 bits and invalid Unicode, which input validation should have rejected."""
+"""The exceptions that sqlite3 raises for integers of more than 63 bits and for invalid Unicode.
+
+Input validation should have rejected such values earlier.
+"""
 
 _SEEN: Final = BulkStatement(
     "INSERT INTO users VALUES {rows} ON CONFLICT (realm, user) DO UPDATE SET seen_ms = max(seen_ms, excluded.seen_ms)",
@@ -50,7 +53,7 @@ _SEEN: Final = BulkStatement(
 
 
 class SqliteCounters:
-    """Plain counters, read at scrape time."""
+    """The writer's statistics, which are read when metrics are collected."""
 
     __slots__ = ("commits", "full", "messages")
 
@@ -98,7 +101,9 @@ class SqliteWriter:
         connection.execute(f"PRAGMA journal_size_limit = {options.wal_bytes * WRITER_CHECKPOINT_FACTOR}")
 
     def run(self, ops: Sequence[Op]) -> None:
-        """Execute ``ops`` and some trimming in one transaction. Afterwards, each is stored or has an error.
+        """Execute ``ops`` and trim some old data, in one transaction.
+
+        Afterwards, each operation has either been stored or been given an error.
 
         Raises:
             StoreFailed: The outcome of all the operations is unknown.
@@ -216,8 +221,8 @@ class SqliteWriter:
     def _commit(self, *, advancing: bool) -> None:
         """Commit the transaction.
 
-        If ``advancing`` is true, also increment the file's generation counter (``moment``). That guarantees a write to
-        the WAL, which SQLite skips for unchanged rows.
+        If ``advancing`` is true, also increment the file's generation counter (``moment``). This guarantees that the
+        commit writes to the WAL. SQLite writes nothing if no row has changed.
         """
         execute = self._connection.execute
         copier = self.copier
@@ -238,8 +243,8 @@ class SqliteWriter:
     def _write(self, ops: Sequence[Op]) -> None:
         """Execute ``ops`` in order.
 
-        Channel appends and queue puts do not affect each other. Where they follow one another, they are merged into one
-        batch of appends and one batch of puts.
+        Channel appends and queue puts do not affect each other. A consecutive series of them is therefore merged into
+        one batch of appends and one batch of puts.
         """
         appends: list[Sequence[HistoryAppend]] = []
         puts: list[Sequence[QueuePut]] = []

@@ -1,4 +1,7 @@
-"""The on-disk format of the write-ahead log: segment headers, records and the sync hint. This module does no I/O.
+"""The on-disk format of the write-ahead log: segment headers, records and the hint file.
+
+The log is a sequence of files called *segments*. A small *hint file* records how far the log has been synced. This
+module does no I/O.
 
 All integers are little-endian. A segment is ``header (4096) · records · zeros``; a record is::
 
@@ -55,8 +58,8 @@ SYNCED_BYTES = _SYNCED.size + 4
 class RecordType(IntEnum):
     """The record types. The comments describe how each uses ``index``, ``term`` and the payload.
 
-    The record type of a Raft entry is its entry type plus 1. The record type of a copied entry is its entry type plus
-    5. Converting between them therefore needs no table.
+    The record type of a Raft entry is the entry's own type plus 1. For an entry that was copied from an older segment,
+    it is the entry's own type plus 5. The types can therefore be converted without a lookup table.
     """
 
     ENTRY = 1  # a Raft entry; replaces the group's entries from this index on
@@ -80,7 +83,10 @@ COPY_OF_ENTRY = RecordType.COPY - RecordType.ENTRY
 
 
 class LogDamaged(RelayError):
-    """The log or a snapshot is corrupt, and the node must not start. The message gives file, offset and reason."""
+    """The log or a snapshot is corrupt, and the node must not start.
+
+    The message gives the file, the offset and the reason.
+    """
 
     label = "log_damaged"
 
@@ -192,8 +198,8 @@ def decode_record(data: bytes | memoryview, offset: int, salt: int, base: int = 
     """Decode the record at ``offset`` of a segment, where ``data`` holds the segment's bytes from ``base`` on.
 
     Returns:
-        The record, which may be of an unknown type; None if ``len`` is 0 or fewer than four bytes remain;
-        or a string that explains why the bytes are invalid.
+        The record, which may be of an unknown type. If the records end here, because ``len`` is 0 or fewer than four
+        bytes remain, the result is None. If the bytes are invalid, it is a string that explains why.
     """
     at = offset - base
     left = len(data) - at
@@ -213,7 +219,9 @@ def decode_record(data: bytes | memoryview, offset: int, salt: int, base: int = 
 
 
 def encode_mark(salt: int, offset: int, sequence: int) -> bytes:
-    """Encode a mark record. It states that the log is synced up to ``offset`` in this segment, earlier ones included.
+    """Encode a mark record.
+
+    The record states that all earlier segments, and this segment up to ``offset``, have been synced.
     """
     return encode_record(salt, offset, RecordType.MARK, 0, sequence, offset, _U64.pack(salt))
 
@@ -221,7 +229,8 @@ def encode_mark(salt: int, offset: int, sequence: int) -> bytes:
 def find_mark(data: bytes, start: int, salt: int) -> int | None:
     """Search a segment for the first valid mark record at or after ``start``. Return its offset, or None.
 
-    A mark's payload is the segment's salt, so candidates are found by searching for those eight bytes.
+    A mark's payload is the segment's salt (a random number), so candidates are found by searching for those eight
+    bytes.
     """
     needle = _U64.pack(salt)
     found = data.find(needle, start + RECORD_HEAD_BYTES)
@@ -253,7 +262,10 @@ def encode_synced(synced: SyncPosition) -> bytes:
 
 
 def decode_synced(data: bytes) -> SyncPosition | None:
-    """Decode the hint file. Return None if it is invalid, since an unreadable hint proves nothing."""
+    """Decode the hint file. Return None if it is invalid.
+
+    An invalid hint file does not mean that the log itself is corrupt.
+    """
     if len(data) != SYNCED_BYTES:
         return None
     fixed = data[:-4]

@@ -1,6 +1,7 @@
 """Tracks the Raft groups in the write-ahead log.
 
-It validates each group's writes, applies them once they are durable, and records which segments are still needed.
+This module validates each group's writes, applies them once they are durable, and records which segments are still
+needed.
 """
 
 from __future__ import annotations
@@ -57,14 +58,17 @@ class GroupTable:
         self._cache.age()
 
     def recovered(self, group: int) -> GroupLog:
-        """Return the log of ``group`` during recovery, ignoring ``groups_max``, which may have been higher."""
+        """Return the log of ``group`` during recovery, creating it if needed.
+
+        The limit ``groups_max`` is not enforced here, because it may have been higher when the log was written.
+        """
         log = self._logs.get(group)
         if log is None:
             log = self._logs[group] = GroupLog(group, self._cache, self._read)
         return log
 
     def drop(self, group: int) -> None:
-        """Apply a remove record during recovery."""
+        """Remove ``group``, because recovery has reached a record that says that it was removed."""
         log = self._logs.pop(group, None)
         if log is not None:
             log.forget()
@@ -78,7 +82,10 @@ class GroupTable:
     # --- submitting -----------------------------------------------------------------------------------------------
 
     def check(self, write: GroupWrite) -> int:
-        """Validate ``write`` and return its maximum encoded size. Raises ValueError if it could not be replayed."""
+        """Validate ``write`` and return its maximum encoded size.
+
+        Raises ValueError if recovery would not be able to replay the write.
+        """
         log = self.get(write.group)
         size = NON_ENTRY_RECORDS_BYTES
         if write.entries:

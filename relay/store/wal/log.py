@@ -1,4 +1,6 @@
-"""The write-ahead log shared by a node's Raft groups. Acknowledged writes survive, or the node refuses to start.
+"""The write-ahead log shared by a node's Raft groups.
+
+An acknowledged write is never lost silently. If it does not survive a crash, the node refuses to start.
 
 ::
 
@@ -61,7 +63,7 @@ def _nothing() -> None:
 
 
 class LogCounters:
-    """Plain counters, read at scrape time."""
+    """The log's statistics, which are read when metrics are collected."""
 
     __slots__ = (
         "batches", "bytes", "copied_entries", "refused", "segments", "segments_begun", "segments_removed",
@@ -233,7 +235,10 @@ class WriteAheadLog:
         return self._supply.disk_full if self._supply is not None else None
 
     def _check_reserve(self, size: int) -> None:
-        """Reject entries that would use the space reserved for compaction records."""
+        """Raise LogFull if ``size`` more bytes of entries would use the reserved end of the last segment.
+
+        When the disk is full, that space is kept for the compaction records that allow old segments to be deleted.
+        """
         assert self._writer is not None
         active = self._writer.segment
         if active.size - active.end - self.queue.pending_bytes - size < active.size // RESERVE_SHARE:

@@ -43,8 +43,8 @@ class SubmissionQueue:
     ) -> bool:
         """Add a submission, and return whether the writer should be woken.
 
-        It should be woken if ``must_sync`` is set or the queue is more than half full. Such a submission is called
-        urgent.
+        The writer should be woken if the submission is *urgent*, which means that ``must_sync`` is set or the queue is
+        more than half full.
         """
         self.pending_bytes += size
         self._length += 1
@@ -62,7 +62,7 @@ class SubmissionQueue:
         self._length -= len(batch.submissions)
 
     def has_work(self) -> bool:
-        """Return whether an urgent submission is waiting."""
+        """Return whether the queue holds an urgent submission, which must be written at once (see ``put``)."""
         # Not "!=": the writer may take a submission that ``put`` has appended but not yet counted.
         return self._urgent_put > self._urgent_taken
 

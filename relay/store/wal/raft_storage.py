@@ -1,20 +1,21 @@
 """The Raft storage of one group: an index of its durable entries in the write-ahead log.
 
 The terms, positions and sizes of all entries are held in flat arrays (20 bytes per entry). The newest entries are
-cached, and older ones are read from their segment. The same methods apply a record when it becomes durable and when it
-is replayed at start-up, so both produce the same state.
+cached, and older ones are read from their segment. A record is applied by the same method whether it has just become
+durable or is being replayed at start-up. Replay therefore reproduces the state exactly.
 
 Records have these effects, where ``base`` is the index up to which entries have been dropped::
 
-    entry       ignored if index <= base; otherwise replaces all entries from index on (Raft paper, 5.3)
-    copy        moves the entry (index, term) to a new position; drops nothing
-    compact     drops entries up to its index, and remembers the term at that index
-    restore     drops the whole log; takes base, term and configuration from the snapshot (figure 13, step 7)
-    snapshot    notes that a newer snapshot exists; drops nothing
-    hard state  replaces term, vote and commit
+    entry       Replaces all entries from its index on (Raft paper, section 5.3). Ignored if index <= base.
+    copy        Moves the entry with this index and term to a new position in the log's files.
+    compact     Drops the entries up to its index, and remembers the term at that index.
+    restore     Drops all entries, and takes the base, term and membership from a snapshot (Raft paper, figure 13).
+    snapshot    Notes that a newer snapshot exists. No entries are dropped.
+    hard state  Replaces the current term, the vote and the commit index.
 
-Once old segments have been deleted, replay starts in the middle of the log, so entries may follow a gap. ``hole`` is
-set until a later compact record covers the gap or copies fill it. A gap that remains after replay means corruption.
+Once old segments have been deleted, replay starts in the middle of the log. The first entries that it finds for a group
+may then follow a gap, in which case ``GroupLog.hole`` is set. The flag is cleared when a later compact record covers
+the gap, or when copy records fill it. A gap that remains at the end of replay means that the log is corrupt.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ def without_data(snapshot: Snapshot) -> Snapshot:
 
 
 class EntryCache:
-    """The memory budget for cached entries, shared by all groups. It also tracks which to evict first."""
+    """The memory budget for cached entries, shared by all groups.
+
+    It also tracks which group's entries to evict first.
+    """
 
     __slots__ = ("bytes", "bytes_max", "group_bytes_max", "holders")
 
@@ -68,7 +72,7 @@ class EntryCache:
     def age(self) -> None:
         """Evict the entries that were already cached when this method was last called.
 
-        Only lagging nodes still need such entries, and the entries can be read from disk for them.
+        Such old entries are needed only by nodes that lag behind, and can be read from disk in that case.
         """
         for holder in list(self.holders):
             holder.keep(holder.fresh)
@@ -87,10 +91,10 @@ class CachedEntries:
         self._shared = shared
 
     def extend(self, entries: Sequence[Entry], size: int) -> None:
-        """Add entries that total ``size`` bytes.
+        """Add entries whose total size is ``size`` bytes.
 
-        If the cache is then over budget, evict this group's oldest entries first, and then those of the least recently
-        active groups.
+        If this group then exceeds its own limit, evict its oldest entries. If all groups together exceed the shared
+        limit, evict the entries of the groups that were least recently active.
         """
         shared = self._shared
         self.entries.extend(entries)
@@ -129,7 +133,10 @@ class CachedEntries:
 
 
 class GroupLog:
-    """The durable state of one Raft group. The Raft core reads it and the log updates it, in the same thread."""
+    """The durable state of one Raft group.
+
+    The Raft algorithm reads it and the write-ahead log updates it. Both do so in the same thread.
+    """
 
     __slots__ = (
         "_base",
@@ -178,7 +185,7 @@ class GroupLog:
     # --- the storage interface of the Raft core -------------------------------------------------------------------
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """Return the hard state and the configuration of the newest snapshot."""
+        """Return the hard state (term, vote and commit index), and the membership in the newest snapshot."""
         return self.hard_state, self.known_snapshot.conf_state
 
     def first_index(self) -> int:
@@ -226,7 +233,10 @@ class GroupLog:
         return tuple(found)
 
     def snapshot(self) -> Snapshot:
-        """Return the newest snapshot, with data if ``snapshot_source`` is set. May raise SnapshotUnavailable."""
+        """Return the newest snapshot. May raise SnapshotUnavailable.
+
+        The result includes the snapshot's data only if the ``snapshot_source`` attribute has been set.
+        """
         if self.snapshot_source is None:
             return self.known_snapshot
         return self.snapshot_source(self.known_snapshot)

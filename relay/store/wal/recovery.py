@@ -1,19 +1,25 @@
 """Recovers the write-ahead log at start-up: replays valid records, discards a torn tail and detects corruption.
 
-Let X be the first offset in a segment without a valid record. These rules apply in order::
+A *torn tail* is the remainder of a write that a crash interrupted. It was never acknowledged, so it can be discarded.
+Recovery relies on three kinds of evidence. An *end record* closes a segment. A *mark* is a record that starts each
+write. The *hint file* records how far the log has been synced.
 
-    1  a bad header, a wrong file length, a gap in the segment numbers, a missing    refuse to start
-       segment that is still needed, or a hint file from another log
-    2  X follows an end record, and the next segment exists                          continue there
-    3  there is no end record, but a later segment has records                       refuse to start
-    4  a valid mark follows X, or the hint says that more than X was synced          refuse to start
-    5  only zeros follow X                                                           the log ends at X
-    6  other bytes follow X, or are in a later segment without records               torn write: zero and sync
+Let X be the first offset in a segment at which there is no valid record. These rules apply in order:
 
-Rule 4 distinguishes a torn tail from corruption. Every write starts with a mark, which is written only after all
-earlier data was synced, so the bytes before a valid mark were once durable. The hint file gives the same evidence for
-the last write. It is rewritten after every sync but is itself synced only on close, so it may lag after a power
-failure. As a result, either all acknowledged data lies before X or the node refuses to start.
+1. Refuse to start if a segment has a bad header or the wrong length, if the segment numbers have a gap, if a segment
+   that is still needed is missing, or if the hint file belongs to another log.
+2. If an end record comes just before X and the next segment exists, continue in that segment.
+3. If there is no end record but a later segment has records, refuse to start.
+4. If there is a valid mark after X, or the hint file says that the log was synced beyond X, refuse to start.
+5. If only zeros follow X, the log ends at X.
+6. Any other bytes after X, or in a later segment that has no records, are a torn tail. Zero them and sync.
+
+Rule 4 distinguishes a torn tail from corruption. A mark is written only after all earlier data has been synced. Invalid
+bytes before a valid mark must therefore have been durable once, and have been corrupted since. No mark follows the last
+write, so the hint file provides the evidence for that write.
+
+The hint file is rewritten after every sync, but is itself synced only on close, so it may lag after a power failure. As
+a result of these rules, either all acknowledged data lies before X or the node refuses to start.
 """
 
 from __future__ import annotations
@@ -72,7 +78,7 @@ class SegmentScan:
     """Iterates over the records of one segment.
 
     Attributes:
-        end: The offset after the last valid record (X in the recovery rules).
+        end: The offset just after the last valid record.
         reason: Why the bytes at ``end`` are invalid, or None.
         ended: Whether the segment finished with an end record.
     """
@@ -107,9 +113,11 @@ class SegmentScan:
             yield record
 
     def holds_records(self) -> bool:
-        """Return whether a segment contains records: either its first record is valid, or it has a valid mark record.
+        """Return whether the segment contains records.
 
-        A segment of zeros with a flipped bit therefore counts as empty.
+        It does if its first record is valid, or if it has a valid mark record anywhere.
+
+        An unused segment in which a bit has flipped therefore still counts as empty.
         """
         salt = self.segment.salt
         return isinstance(decode_record(self.data, HEADER_BYTES, salt), Record) or (
@@ -234,7 +242,10 @@ def _cut_short(last: SegmentScan, later: int) -> LogDamaged:
 
 
 def _check_hint(walk: SegmentScan, hint: SyncPosition | None) -> None:
-    """Check a segment against the hint file (rules 1 and 4)."""
+    """Check a segment against the hint file.
+
+    Raise ``LogDamaged`` if the hint file is from another log, or says that more was synced than the segment holds.
+    """
     segment = walk.segment
     if hint is None or hint.sequence != segment.sequence:
         return
@@ -246,7 +257,7 @@ def _check_hint(walk: SegmentScan, hint: SyncPosition | None) -> None:
 
 
 def _check_end(last: SegmentScan) -> None:
-    """Check the log's last segment (rules 2 and 4)."""
+    """Raise ``LogDamaged`` if the last segment has an end record, or has a valid mark after its last valid record."""
     segment = last.segment
     if last.ended:
         raise LogDamaged(segment.path, last.end, f"segment {segment.sequence + 1} is missing: the log continues there")
@@ -257,9 +268,9 @@ def _check_end(last: SegmentScan) -> None:
 
 
 def _cut(found: RecoveryResult, spoiled: list[tuple[Segment, int]], repair: bool) -> None:
-    """Measure the bytes left by a torn write, and optionally zero them (rules 5 and 6).
+    """Count the bytes that an interrupted write left behind, and zero them if ``repair`` is true.
 
-    They may be in the last segment that has records, or in the segments after it.
+    Such bytes may be in the last segment that has records, or in the segments after it.
     """
     for segment, used_to in spoiled:
         torn = max(0, used_to - segment.end)
@@ -275,8 +286,8 @@ def _rewrite(segments: list[Segment], last_writes: list[int]) -> None:
     durable, and a sync alone may not achieve that. If the process exited because fdatasync failed, the kernel has
     marked the pages clean without writing them.
 
-    Only the last write can be affected. That write may have been the end record of the previous segment, so that
-    segment is rewritten too.
+    Only the last write can be affected. It may have been the end record of the previous segment, so the last write in
+    that segment is repeated too.
     """
     for segment, start in list(zip(segments, last_writes, strict=True))[-2:]:
         if start < segment.end:

@@ -1,12 +1,12 @@
 """Detects that a cluster node's write-ahead log was restored from an older copy.
 
-A node that has lost a vote or an acknowledged entry must not rejoin: two leaders could be elected, and committed data
-could be lost. Once a second, the node therefore records in a *marker* file how far the log has been synced (see
-``relay.store.rollback_markers``). It takes that position from the log's hint file. A log that is older than its marker
-is rejected.
+A node that has forgotten a vote or an acknowledged entry must not rejoin the cluster. If it did, two leaders could be
+elected, and committed data could be lost. Once a second, the node therefore records in a *marker* file how far the log
+has been synced (see ``relay.store.rollback_markers``). It takes that position from the log's hint file. A log that is
+older than its marker is rejected.
 
-If the whole directory was copied, the copy may be stale, or the directory may just have been moved. In that case the
-node only logs a warning.
+The marker also shows if the whole directory was copied. Such a copy might be out of date, but the directory might
+equally well just have been moved. The node therefore only logs a warning in that case.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ log = Logger(namespace="relay.store.wal_marks")
 class LogRollbackMarkers:
     """Maintains the rollback markers in ``directory``.
 
-    They protect the log in ``log_directory``, which belongs to the node incarnation ``incarnation``.
+    The markers protect the log in ``log_directory``. ``incarnation`` is the ID of the node's data directory.
     """
 
     def __init__(

@@ -147,7 +147,7 @@ class SegmentPreallocator:
         return True
 
     def discard_ready(self) -> None:
-        """Delete the preallocated segments, newest first, so that there is never a gap."""
+        """Delete the preallocated segments, newest first, so that the segment numbers never have a gap."""
         while self.ready:
             segment = self.ready.pop()
             segment.file.close()
@@ -160,7 +160,10 @@ class SegmentPreallocator:
         return self.ready.pop(0) if self.ready else None
 
     def remove(self, segment: Segment) -> None:
-        """Durably delete the oldest segment. Deletions must be ordered, because recovery treats a gap as corruption."""
+        """Durably delete the oldest segment.
+
+        Segments must be deleted in order, because recovery treats a gap in their numbers as corruption.
+        """
         segment.file.close()
         self._files.unlink(segment.path)
         self._files.sync_directory(self._directory)

@@ -6,7 +6,10 @@ from bisect import bisect_left
 from typing import Final
 
 BOUNDS_S: Final = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048)
-"""Upper bounds of the buckets, ranging from a drive with a non-volatile cache to a failing disk."""
+"""The upper bounds of the buckets.
+
+The lowest suits a drive with a non-volatile cache, and the highest indicates a failing disk.
+"""
 
 
 class SyncHistogram:

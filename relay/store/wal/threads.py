@@ -1,7 +1,10 @@
 """The two threads of the write-ahead log: one writes and syncs, and the other preallocates and deletes segments.
 
-Creating a segment writes 64 MiB of zeros, which would stall the writer for a tenth of a second or more. The groups'
-storage is touched only in the reactor thread, which receives each batch through one ``call_in_loop``.
+Creating a segment writes 64 MiB of zeros, which would stall the writer for a tenth of a second or more. That is why it
+is done in a separate thread.
+
+Neither thread touches the Raft groups' storage objects. The writer thread passes each finished batch to the reactor
+thread, which updates them.
 """
 
 from __future__ import annotations

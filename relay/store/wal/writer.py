@@ -1,12 +1,13 @@
 """Encodes batches of submissions and appends them to the active segment of the write-ahead log.
 
 A batch is a single write to one segment. It starts with a *mark*, a record which states that all earlier data is
-synced. If the batch does not fit, the segment is closed with an end record and synced. The next segment then gets a
-mark, a checkpoint and the batch. The checkpoint holds every group's hard state, snapshot and compaction point.
+synced. If the batch does not fit, the segment is closed with an end record and synced. The writer then writes a mark, a
+*checkpoint* and the batch to the next segment. The checkpoint repeats the hard state, snapshot and compaction point of
+every Raft group.
 
-An old segment is therefore needed only for its entries. Once no group needs those, a later batch records that the
-segment is obsolete, and it can then be deleted. If a segment is missing and there is no such record, the log is
-corrupt.
+Because of the checkpoints, an old segment is needed only for the log entries in it. Once no group needs those entries,
+a later batch records that the segment is obsolete, and the segment can then be deleted. If a segment is missing
+although it was never recorded as obsolete, the log is corrupt.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ class LogOptions:
     copy_bytes_max: int = 1 << 20  # larger groups are not copied, and must be compacted instead
 
     def __attrs_post_init__(self) -> None:
-        """Validate the limits. Raises ValueError unless a checkpoint and the largest submission fit in a segment."""
+        """Validate the limits.
+
+        Raises ValueError unless a segment can hold both the state of all groups and the largest submission.
+        """
         if not SEGMENT_BYTES_MIN <= self.segment_bytes <= SEGMENT_BYTES_MAX:
             raise ValueError(f"segment_bytes must be {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}")
         fixed = HEADER_BYTES + BATCH_OVERHEAD_BYTES
@@ -77,8 +81,8 @@ class LogOptions:
 class GroupWrite:
     """Changes to make durable for one Raft group.
 
-    They are written in the order restore, entries, hard state, snapshot, compact. Because entries precede the hard
-    state, a crash between them never leaves a commit index beyond the end of the log.
+    The fields are written in this order: ``restore``, ``entries``, ``hard_state``, ``snapshot``, ``compact``. Because
+    entries precede the hard state, a crash between them never leaves a commit index beyond the end of the log.
     """
 
     group: int

@@ -1,4 +1,8 @@
-"""Finds out whether a replica has data that is due to expire, so that an idle Raft group need not log the time."""
+"""Finds out whether a replica has data that is due to expire.
+
+Replicas expire data according to a time that the leader records in the Raft log. In an idle group, the leader records a
+new time only if this search finds something. That avoids needless writes.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,11 @@ _AGED: Final = (
 
 
 class ExpirySearch:
-    """Checks all expiry times at each step, and the ages of the next batch of channels."""
+    """Searches for data that is due to expire, one step at a time.
+
+    Each step checks the explicit expiry times of all data. It also checks the next batch of channels for publications
+    that exceed their channel's maximum age.
+    """
 
     def __init__(self) -> None:
         self._after = (0, 0)

@@ -1,6 +1,6 @@
 """Applies imported records to a replica.
 
-The replica stores how far each import has got in the same transaction as the data, and skips the records that it
+The replica stores the progress of each import in the same transaction as the imported data. It skips any record that it
 already has. An import can therefore be repeated after a crash or a timeout without storing anything twice.
 """
 
@@ -28,11 +28,18 @@ if TYPE_CHECKING:
     from relay.store.sqlite.writer import SqliteWriter
 
 ENDED: Final = 1 << 62
-"""The position of an import that has ended."""
+"""The progress value that is stored for an import once it has finished."""
 HOLDER: Final = "restored"
-"""The holder of imported sessions. No process has this name, so the nodes adopt them as orphans."""
+"""The name of the process that imported sessions are assigned to.
+
+No real process has this name, so the nodes treat the sessions as orphaned and take them over.
+"""
 NEVER_MS: Final = 1 << 52
-"""A due time that keeps a running queue from delivering a message that is about to become a dead letter."""
+"""A delivery time in the distant future.
+
+A dead letter is imported by enqueuing it and then moving it. This time keeps a running queue from delivering it in
+between.
+"""
 _NO_LIMIT: Final = 1 << 62
 
 
@@ -67,7 +74,7 @@ def apply_import(writer: SqliteWriter, command: ImportRecords) -> ImportResult:
 
 
 def _history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool) -> None:
-    """Store publications under their own epoch and offsets if possible, and otherwise append them."""
+    """Store publications with their original epoch and offsets if possible, and otherwise append them as new ones."""
     retention = Retention(*record.retention)
 
     def append(row: PublicationRow) -> HistoryAppend:
@@ -93,7 +100,10 @@ def _history(writer: SqliteWriter, record: HistoryRecord, exclusive: bool) -> No
 
 
 def _queue(writer: SqliteWriter, record: QueueRecord, exclusive: bool) -> list[QueuePut | QueueSettlement | Pause]:
-    """Enqueue messages, under their own numbers if possible. Return the changes for the queue's leader."""
+    """Enqueue messages, with their original numbers if possible.
+
+    Return the changes that the queue's leader must be told about.
+    """
     names, realm, name = writer.names, record.realm, record.name
     is_new = names.queue(realm, name, 0) is None
     queue = names.queue(realm, name, _NO_LIMIT)

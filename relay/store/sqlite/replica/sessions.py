@@ -1,10 +1,10 @@
 """Stores persistent sessions in a Raft replica, and records which node holds each of them.
 
-A session's *holder* is one run (incarnation) of a node. Only the holder may change the session. Each device has at most
-one session.
+A session's *holder* is the process that serves it. A node that restarts counts as a different holder. Only the holder
+may change the session. Each device has at most one session.
 
-The first change to a session replaces any earlier session of the same device. A later change is applied only if the
-node that proposed it is still the holder. Otherwise that node is told that it has lost the session. The
+The change that creates a session also deletes any earlier session of the same device. A later change is applied only if
+the node that proposed it is still the holder. Otherwise that node is told that it has lost the session. The
 ``AdoptSessions`` command assigns a new holder, provided that the current holder is the one that the command expects.
 """
 
@@ -41,7 +41,7 @@ _HOLDERS: Final = (
     " SELECT (SELECT min(holder) FROM session_holders WHERE holder > found.holder) FROM found WHERE holder NOTNULL)"
     " SELECT holder FROM found WHERE holder NOTNULL"
 )
-"""Lists the distinct session holders. The query takes one step per holder instead of one per session."""
+"""Lists the distinct session holders. The query does one index lookup per holder instead of scanning every session."""
 _SESSION: Final = (
     "SELECT dialect, realm, user, device, ends_ms FROM sessions JOIN session_holders ON session = id"
     " WHERE id = ? AND holder = ?"

@@ -1,9 +1,11 @@
 """Checks a replica's database in the background, and computes the digest that replicas compare.
 
-Replicas trim at their own pace, so their files differ even when nothing is wrong. The digest therefore covers only
-what must be equal after the same entry: a running checksum of all entries applied, each channel's epoch and highest
-offset, and each queue's unexpired messages. The contents of messages follow from the entries, and their own checksums
-show that they have not changed since.
+Replicas trim at their own pace, so their files differ even when nothing is wrong. The digest therefore covers only the
+state that must be identical on all replicas after the same log entry. That state consists of a running checksum of all
+applied entries, each channel's epoch and highest offset, and each queue's unexpired messages.
+
+The digest does not cover the contents of messages. Those come from the log entries, which the running checksum covers.
+Any later change to a stored message is detected by that message's own checksum.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from relay.store.sqlite.tools.check import MISTAKES, REFERENCE_COUNTS
 DIGEST_BYTES: Final = 16
 PAGE_ROWS: Final = 10_000
 STEPS_BETWEEN_POLLS: Final = 1_000_000
-"""The SQLite instructions between checks of whether to stop; a few milliseconds."""
+"""The number of SQLite instructions between checks for cancellation. That many take a few milliseconds."""
 
 _PAGE: Final = (
     "SELECT json_group_array(json_array(realm, name, {columns})) FROM (SELECT * FROM {kind}_names n"
@@ -75,7 +77,8 @@ def digest_of(connection: sqlite3.Connection) -> bytes:
 def is_damage(error: sqlite3.Error) -> bool:
     """Return whether an error in reading a database is caused by its contents, and not by a lack of resources.
 
-    SQLITE_ERROR is the code of the errors that ``verify`` raises, and of a query that meets a value of the wrong type.
+    SQLITE_ERROR counts as damage. It is the code of the errors that ``verify`` raises, and also of the error that
+    occurs when a query reads a value of the wrong type.
     """
     unreadable = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_IOERR_READ
     return unreadable or is_corrupt(error) or primary_code(error) == sqlite3.SQLITE_ERROR
@@ -86,7 +89,7 @@ class BackgroundReader:
 
     Args:
         connect: Opens a read-only connection.
-        failed: Called, from any thread, with an error of the query.
+        failed: Called with the error if a query fails. It may be called from any thread.
     """
 
     def __init__(self, connect: Callable[[], sqlite3.Connection], failed: Callable[[sqlite3.Error], object]) -> None:
@@ -98,7 +101,10 @@ class BackgroundReader:
         self._cancelled = False
 
     def run(self, query: Callable[[sqlite3.Connection], object], *, pinned: bool = False) -> None:
-        """Start ``query`` in place of any other. If ``pinned``, it sees the database as it is during this call."""
+        """Cancel any running query, and start ``query``.
+
+        If ``pinned`` is true, the query sees the database exactly as it is now, without any later commits.
+        """
         self.cancel()
         self._cancelled = False
         connection = None

@@ -1,13 +1,14 @@
 """Applies committed Raft entries to SQLite deterministically, whatever the node's clock, disk or configuration.
 
-A replica differs from a standalone store as follows::
+A replica differs from a standalone store in these ways:
 
-    epochs            derived from the command that created the channel, not random
-    Full              raised before a command is proposed; committed entries wait for disk space
-    idempotency keys  expire at a log index chosen by the leader, not by time
-    idle channels     deleted only by a command
-    expiry and age    measured against the time in the log, never against this node's clock alone
-    applied index     stored with the data, so that entries replayed after a restart are skipped
+- A channel's epoch is derived from the command that created the channel, instead of being random.
+- Storage limits are checked before a command is proposed. A committed entry is never rejected, and waits if the disk is
+  full.
+- Idempotency keys expire at a log index that the leader chooses, instead of at a certain time.
+- Idle channels are deleted only by a command in the log.
+- Expiry and age are measured against the time recorded in the log, never against this node's clock alone.
+- The index of the last applied entry is stored with the data, so that entries replayed after a restart are skipped.
 
 Each node trims at its own pace. The only effect is that data beyond the retention limits may still be readable.
 """
@@ -69,14 +70,21 @@ Each run (incarnation) of a node counts as a separate proposer.
 """
 KEYED: Final = (Appends, Puts)
 PAGES_MAX: Final = 4_294_967_294
-"""SQLite's own maximum. The configured file limit is checked before a command is proposed."""
+"""The largest page count that SQLite supports.
+
+A replica does not restrict its file any further, because the configured file size limit is checked before a command is
+proposed.
+"""
 
 PLACE: Final = "CREATE TABLE IF NOT EXISTS log_place (applied INTEGER NOT NULL, keys INTEGER NOT NULL, lives BLOB)"
 NO_CHAIN: Final = -1
 PLACE_COLUMNS: Final = {"time_ms": 0, "chain": NO_CHAIN}
 """The columns of ``log_place`` that older files lack, with their initial values."""
 SET_BACK_MS: Final = 60_000
-"""The log's time moves backwards only by more than this, which means that the cluster's clocks have been corrected."""
+"""The smallest amount by which an entry can set the log's time back. Smaller backward changes are ignored.
+
+A backward change of this size means that the cluster's clocks were wrong and have been corrected.
+"""
 _READ: Final = "SELECT applied, keys, lives, time_ms, chain FROM log_place"
 _WRITE: Final = "UPDATE log_place SET applied = ?, keys = ?, lives = ?, time_ms = ?, chain = ?"
 _EXPIRED_VALUES: Final = "DELETE FROM last_values WHERE expires_ms > 0 AND expires_ms <= ?"
@@ -112,7 +120,11 @@ class ReplicaIdempotencyKeys(IdempotencyKeys):
 
 
 class LogAgeClock(AgeClock):
-    """Measures ages against the time in the log. A step of the node's own clock can only delay expiry further."""
+    """Measures ages against the time recorded in the Raft log.
+
+    Data must also be old enough by the node's own clock. A jump of that clock can thus delay expiry, but never hasten
+    it.
+    """
 
     def __init__(self, log_ms: Callable[[], int], local: AgeClock) -> None:
         super().__init__(log_ms, log_ms)
@@ -171,7 +183,7 @@ class EntryOp(Op):
 
     @property
     def is_audit(self) -> bool:
-        """Whether the entry asks for a digest of the state that follows it."""
+        """Whether the entry is an audit, which makes each replica compute a hash of its state just after the entry."""
         return self.command is not None and type(self.command.operation) is Audit
 
     def keys(self, writer: SqliteWriter) -> list[tuple[int, int, str]]:
@@ -221,15 +233,15 @@ class ReplicaWriter(SqliteWriter):
         self.applied = 0
         self._noted = 0
         self._incarnations: dict[int, int] = {}
-        """The last command number of each proposer incarnation, most recently active last."""
+        """The number of the last executed command of each proposer. The most recently active proposer comes last."""
         self._buffered: list[tuple[int, bytes]] = []  # the index and data of each entry that ``buffer`` has applied
         self._read_place()
 
     def buffer(self, op: EntryOp) -> bool:
-        """Apply an entry in memory, between transactions, if that needs nothing from the file. Return whether it did.
+        """Try to apply an entry in memory, between transactions, and return whether that succeeded.
 
-        The next transaction writes the result. This does not block, so the reactor may call it while the writer thread
-        is idle.
+        It succeeds only if the entry needs nothing from the file. The next transaction writes the result. This does not
+        block, so the reactor may call it while the writer thread is idle.
         """
         if op.command is None or type(op.command.operation) is not Appends or op.keyed or self._lost:
             return False

@@ -34,7 +34,7 @@ PART_SUFFIX: Final = ".part"
 RESTORED_SUFFIX: Final = ".restored"
 REPLACED_SUFFIX: Final = ".replaced"
 STEP_PAGES: Final = 4096
-"""Pages copied between checks of the WAL size: 16 MiB."""
+"""The number of pages that are copied between checks of the WAL's size. They amount to 16 MiB."""
 NAME: Final = "relay-%Y%m%dT%H%M%SZ.db"
 """File name for a backup written to a directory. The time is in UTC."""
 
@@ -48,7 +48,8 @@ def backup(path: str, target: str, log_bytes_max: int) -> tuple[str, CheckReport
         The backup's path and a report on its contents.
 
     Raises:
-        ConfigError: No store, a full disk, a target that is not a backup, or a WAL above ``log_bytes_max``.
+        ConfigError: There is no store, the disk is full, the target exists and is not a backup, or the WAL has grown
+            beyond ``log_bytes_max``.
         sqlite3.Error: The store is corrupt.
     """
     if os.path.isdir(target):
@@ -131,7 +132,8 @@ def copy(source: sqlite3.Connection, target: str, between: Callable[[], object])
 def _reset_epochs_in(path: str) -> None:
     """Give every channel in a restored copy a new epoch.
 
-    This cannot be left to start-up, because earlier versions of relay do not recognize a backup by its file ID.
+    A node normally does this at start-up, when it sees from the file ID that its store is a backup. It must be done
+    here as well, because earlier versions of relay do not make that check.
     """
     connection = connect(path, CACHE_BYTES)
     try:

@@ -29,12 +29,12 @@ LOG_BYTES_MAX: Final = 1 << 30
 The WAL of a running node grows during a check, because SQLite cannot reset it while the file is being read.
 """
 STEPS_BETWEEN_LOOKS: Final = 1_000_000
-"""SQLite virtual machine instructions between checks of the WAL size; a few milliseconds."""
+"""The number of SQLite instructions between checks of the WAL's size. That many take a few milliseconds."""
 COUNTERS_VERSION: Final = 4
 """The oldest schema version that the queries in ``MISTAKES`` can read."""
 CHECKSUMS_VERSION: Final = 5
 SHOWN_MAX: Final = 20
-"""Maximum number of problems reported per check."""
+"""The maximum number of problems that each check reports."""
 
 _HELD_QUEUE: Final = (
     "SELECT realm, queue, generation, count(*) AS n, sum(length(frame) + {overhead}) AS size, max(number) AS highest"
@@ -162,7 +162,10 @@ def examine(path: str) -> CheckReport:
 
 
 def look(connection: sqlite3.Connection) -> CheckReport:
-    """Check the whole database, with a separate snapshot per query. Raises ``sqlite3.Error`` if it is unreadable."""
+    """Check the whole database.
+
+    Each query runs in its own read transaction. Raises ``sqlite3.Error`` if the database is unreadable.
+    """
     execute = connection.execute
     version = execute("PRAGMA user_version").fetchone()[0]
     problems = [row[0] for row in execute(f"PRAGMA integrity_check({SHOWN_MAX})") if row[0] != "ok"]

@@ -1,8 +1,8 @@
 """Iterates over the publications and queue messages in a store, which may belong to a running node.
 
 Rows are read in pages, and no transaction stays open between pages, so the output is not a consistent snapshot. This is
-deliberate: with a slow consumer, one long transaction would stop SQLite from resetting its WAL, which would then grow
-with every write.
+deliberate. A single transaction would stay open for a long time if the output were consumed slowly. SQLite would be
+unable to reset its WAL during that time, so the WAL would grow with every write.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def _names(
 
 
 def _pages(connection: sqlite3.Connection, sql: str, owner: tuple[int, ...]) -> Iterator[tuple[Any, ...]]:
-    """Yield the rows of the channel or queue ``owner``, paginating on their first column."""
+    """Yield the rows of the channel or queue ``owner``, a page at a time, in the order of their first column."""
     after = -1
     while page := _page(connection.execute(sql, (*owner, after, ROWS_MAX))):
         yield from page

@@ -5,7 +5,8 @@
     relay.db ─▶ copied to import.db.part ─▶ the data is deleted from relay.db ─▶ renamed to import.db
     a cluster backup ─▶ copied to import.backup
 
-``leave`` can be repeated after a crash at any point: either relay.db still has the data, or the copy is complete.
+The function ``leave`` can safely be run again after a crash at any point. Either relay.db still has the data, or the
+copy is complete.
 """
 
 from __future__ import annotations
@@ -124,7 +125,8 @@ class StagedData:
     """A file that waits to be imported. Its methods block, and raise ``BadBackup``, ``sqlite3.Error`` or ``OSError``.
 
     Attributes:
-        is_backup: Whether the data is a backup. Offsets and message numbers may have been assigned since it was made.
+        is_backup: Whether the data is a backup. If it is, higher offsets and message numbers may have been assigned
+            since the backup was made.
     """
 
     def __init__(self, path: str) -> None:
@@ -150,8 +152,8 @@ class StagedData:
     def records(self) -> Iterator[Record]:
         """Yield the records, always in the same order.
 
-        A standalone node's sessions and last values are not among them: they stay in its store, and the running node
-        replicates them from there.
+        The records do not include a standalone node's sessions and last values. Those stay in the node's store, and the
+        running node replicates them from there.
         """
         if self.is_backup:
             with open(self.path, "rb") as file:

@@ -25,9 +25,12 @@ from relay.store.sqlite.packing import unpack
 
 CACHE_BYTES: Final = 1_048_576
 PART_BYTES: Final = 8192
-"""The size of a record's rows, unless it has only one. Records are small so that they fit in any Raft command."""
+"""The maximum total size of the rows in one record. A larger row gets a record of its own.
+
+Records are small so that they fit in any Raft command.
+"""
 LOCAL_QUEUES: Final = "$webhook."
-"""The prefix of webhook outboxes, which belong to one node and are not exported."""
+"""The name prefix of the queues that hold outgoing webhooks. They belong to one node and are not exported."""
 
 _CHANNELS: Final = (
     "SELECT r.name, n.name, c.realm, c.channel, c.epoch, c.last, c.used_ms, c.messages_max, c.bytes_max, c.age_ms_max"
@@ -142,7 +145,10 @@ class StoreRecords:
                 yield SessionRecord(number, owner, ends_ms, None, part)
 
     def _rows(self, table: str, columns: str, clauses: str, *parameters: int) -> Iterator[Any]:
-        """Yield ``columns`` of the selected rows, which are verified so that no backup preserves damage."""
+        """Yield ``columns`` of the selected rows.
+
+        Their checksums are verified, so that corrupt data is never backed up.
+        """
         checked = _CHECKED[table]
         covered = f"checksum, {checked.message}, {checked.text}, {checked.numbers}"
         count = 4 + checked.numbers.count(",")

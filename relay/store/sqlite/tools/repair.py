@@ -4,9 +4,9 @@ If the file is structurally intact, its counters are recomputed in place. Otherw
 new file that replaces it, and the old file is kept with the suffix ``.damaged`` (then ``.damaged-2``, and so on).
 
 Messages that fail their checksums are dropped. Rows on corrupt pages are lost too, and there is no way to tell which
-they were. After a copy, every channel therefore gets a new epoch, so that resuming clients learn that the history has
-changed and are never told that they missed nothing.
-Queue message numbers continue well above the highest one found. Lost names are replaced by ``recovered.N``.
+they were. Whenever the rows are copied to a new file, every channel therefore gets a new epoch. This tells a resuming
+client that it may have missed publications. Queue message numbers continue well above the highest number found. If a
+name is lost, it is replaced by ``recovered.N``.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _OWNED: Final = {
     "messages": ("queue", "queue_names", "generation, number"),
     "dead": ("queue", "queue_names", "generation, number"),
 }
-"""The large tables. They are read twice: first as a whole, and then one channel or queue at a time.
+"""The large tables. A repair reads them twice: first as a whole, and then one channel or queue at a time.
 
 The second pass uses a different index, which may reach rows that corruption hides from the first.
 """
@@ -120,7 +120,8 @@ class RepairReport:
 
     Attributes:
         kept_as: The new path of the corrupt file, or "" if it was repaired in place.
-        rows: The number of rows in each table of the new file. A packed row counts once for each publication.
+        rows: The number of rows in each table of the new file. A row that holds several publications counts once for
+            each of them.
         unread: Tables that could not be read completely.
     """
 
@@ -262,7 +263,9 @@ def _copy_table(old: sqlite3.Connection, new: sqlite3.Connection, table: str) ->
 
 
 class _Reading:
-    """Salvages the rows of a corrupt table by scanning it from both ends.
+    """Salvages the rows of a corrupt table.
+
+    A scan stops at the first corrupt page, so the table is scanned both forwards and backwards.
 
     In a large table, the rows of each channel or queue are also scanned from both ends.
     """

@@ -30,8 +30,8 @@ class StoreLock:
 def put_in_place(path: str, new_path: str, kept_suffix: str) -> str:
     """Move ``new_path`` to ``path``. Return the new name of the replaced file, or "" if there was none.
 
-    After a crash, ``path`` holds either the old file or the new one. It is never missing, which would make a node
-    create an empty store.
+    After a crash, ``path`` holds either the old file or the new one. It is never missing. That matters because a node
+    that found no file would create an empty store.
     """
     kept_as = ""
     files = OsFileSystem()
