@@ -58,8 +58,8 @@ class ClusterClock:
     def now(self) -> float:
         """Return the current Unix time. Any thread may call this.
 
-        The result comes from the system clock, unless that is far from the cluster's time. It is then the cluster's
-        time.
+        The result normally comes from the system clock. If the system clock is far from the cluster's time, the
+        cluster's time is returned instead.
         """
         own, agreed = self.system_s(), self._agreed
         if agreed is None:

@@ -9,9 +9,9 @@ attempt to dial it again also shows whether the peer is alive::
        └─────────────────┴─────────────────────────┴─────────────┴───────────────────────────────────────────────┘
 
 The delay between attempts doubles from ``retry_s_min`` to ``retry_s_max``, with jitter. It is reset once a link has
-lasted ``LIVED_S`` seconds. The first time that a link breaks sooner than that, it is still redialled immediately, in
-order to detect quickly a node that died soon after starting. If the replacement link also breaks early, further
-attempts are delayed. Without this delay, a network that breaks every link would cause constant handshakes.
+lasted ``LIVED_S`` seconds. The first link that breaks sooner than that is still redialled immediately, so that a node
+that dies just after starting is detected quickly. If the replacement link also breaks early, further attempts are
+delayed. Without this delay, a network that breaks every link would cause constant handshakes.
 
 A node that is not in the configuration may connect if it knows the secret. It is treated as a node that is joining the
 cluster, and is dialled at the address in its hello (its first handshake message). A removed node (see
@@ -484,7 +484,8 @@ class Dialer:
     def _downgrade(self, link: OutgoingLink) -> bool:
         """Use the oldest protocol version for the next attempt.
 
-        Return False if that version has just been tried, or if this is not a Raft link, the only kind that it supports.
+        Return False if that version has just been tried. Also return False for a link that carries client messages,
+        because the oldest version supports only Raft links.
         """
         if self._transport.purpose != RAFT or link.handshake.version == VERSION_MIN:
             return False

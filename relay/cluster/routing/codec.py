@@ -18,8 +18,9 @@
                     *interest*, which is the set of channels, users, procedures and sessions that it has (see
                     ``interest``). With flag 1, the receiver first discards the interest that it knows. Version 0 means
                     that more records follow.
-    7   INTEREST_ACK MessagePack ``[boot, version, link]``: acknowledges HAVE records. With flag 1, it asks the peer to
-        start sending HAVE records on a new link.
+    7   INTEREST_ACK
+                    MessagePack ``[boot, version, link]``: acknowledges HAVE records. With flag 1, it asks the peer to
+                    start sending HAVE records on a new link.
     8   ABOUT       MessagePack ``PeerInfo``: the first record on a link.
     9   PULL        Like TARGETED, always with a ``number``: a call to a procedure, user or session.
     10  REPLY       Like EVENT: a reply to the call ``number``. If the client frame has the flag ``more``, further

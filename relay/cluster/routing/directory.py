@@ -57,7 +57,7 @@ class NameIndex:
     def set(self, name: str, bit: int, wanted: bool) -> None:
         """Record whether a node has ``name``.
 
-        ``bit`` identifies the node, and ``wanted`` is False if it no longer does.
+        ``bit`` identifies the node. ``wanted`` is True to add the name, and False to remove it.
         """
         if is_pattern(name):
             (self.patterns.add if wanted else self.patterns.remove)(name, bit)
@@ -136,7 +136,7 @@ class InterestDirectory:
         self._turned = turned
 
     def take(self, known: PeerInterest, version: int, changes: list[Change], reset: bool) -> None:
-        """Apply the changes that a peer has announced to ``known``, the record of that peer's interest.
+        """Update ``known``, which records one peer's interest, with the changes that the peer has announced.
 
         A ``version`` of 0 means that more changes follow. If ``reset`` is true, the peer has started to resend
         everything.

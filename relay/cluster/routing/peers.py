@@ -135,8 +135,9 @@ class PeerNode:
     def sent_after(self) -> float:
         """The earliest time at which the latest frame is likely to have been sent.
 
-        This is normally the time at which the frame arrived. However, frames that arrive just after a period of silence
-        may have been held up by a stalled link. For those frames, it is the time at which the silence began.
+        The result is normally the time at which the frame arrived. However, frames that arrive just after a period of
+        silence may have been held up by a stalled link. For those frames, the result is the time at which the silence
+        began.
         """
         began, ended = self.silence
         return began if self.heard_at - ended < SILENCE_S else self.heard_at
@@ -280,8 +281,8 @@ class PeerNodes:
     def unreachable(self, node: int) -> None:
         """Ignore a refused connection.
 
-        A node that refuses connections has probably died, but it is not forgotten any sooner than a node whose link was
-        merely lost. Its clients may soon reconnect to another node.
+        A node that refuses connections is treated like any other node whose link was lost. It is not forgotten any
+        sooner, because its clients may soon reconnect to another node.
         """
 
     def received(self, node: int, frame: bytes) -> None:

@@ -28,8 +28,8 @@ NOTES_MAX: Final = 10_000
 YOUNG_S: Final = 15.0
 """The usual interval between checkpoints.
 
-It is also the minimum lifetime of a key, even if there are more than ``keys_max`` keys. A node may retry an enqueue for
-10 seconds, and the key must still exist then.
+A key that is younger than this is also never deleted just because there are more than ``keys_max`` keys. A node may
+retry an enqueue for 10 seconds, and the key must still exist then.
 """
 
 

@@ -18,7 +18,7 @@ from relay.errors import RelayError
 log = Logger(namespace="relay.cluster.slots.members")
 
 FIRST: Final = 1
-"""The Raft group whose membership the commands ``relay raft add``, ``promote`` and ``remove`` change."""
+"""The Raft group that the commands ``relay raft add``, ``promote`` and ``remove`` act on."""
 
 
 def follow(groups: MultiRaft, numbers: Iterable[int]) -> None:

@@ -162,7 +162,7 @@ class GroupRequests:
 
 @implementer(ISharedHistory)
 class LeaderHostedHistory:
-    """A proxy for the in-memory histories that the leaders of the Raft groups host.
+    """A proxy for the in-memory histories, which are hosted by the leaders of the Raft groups.
 
     ``work`` is the RPC channel over which requests are sent to any node, including this one.
     """

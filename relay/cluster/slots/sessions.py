@@ -72,8 +72,8 @@ class _Commands:
     def add(self, change: SessionChange, first: bool) -> None:
         """Add a change. If its messages do not fit, they continue in the next command.
 
-        In that case, the session's positions in channel histories are written after all of its messages. If only the
-        first commands are stored, the positions then do not skip any messages that are missing.
+        In that case, the session's positions in channel histories are written after all of its messages. Even if only
+        some of the commands are stored, the stored positions are then never ahead of the stored messages.
         """
         size = ROW_BYTES + sum(len(name) + len(value) + MESSAGE_BYTES for name, value in change.parts.items())
         row = SessionRow(

@@ -32,9 +32,9 @@ VERIFY_S: Final = 86_400.0
 AUDITS_KEPT: Final = 8
 """The number of recent audits whose results are remembered, for replicas that are slow to report."""
 CLOCKS_CORRECTED_MS: Final = 120_000
-"""The leader sets the log's time back if it is ahead of the cluster's time by more than this many milliseconds.
+"""How far the log's time may be ahead of the cluster's time before the leader sets it back.
 
-That can only happen if the clocks of a majority were wrong and have since been corrected.
+Such a difference arises if the clocks of a majority were wrong and have since been corrected.
 """
 REBUILDING: Final = "this node's copy of the data is damaged and is being rebuilt; try again, or use another node"
 NO_TIME: Final = "this node does not know the cluster's time: it has not reached a majority of nodes whose clocks agree"

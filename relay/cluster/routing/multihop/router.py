@@ -151,7 +151,7 @@ class MultiHopRouter:
         self._decide_soon()
 
     def unlinked(self, node: int) -> None:
-        """Handle the loss of the direct link to ``node`` by ending every virtual link whose first hop it was."""
+        """Handle the loss of the direct link to ``node``. Every virtual link that used it is ended."""
         self.peers.setdefault(node, HopPeer()).stands = False
         for other, peer in list(self.peers.items()):
             if peer.hops[:1] == (node,):
