@@ -121,7 +121,7 @@ class PrimaryWorkerTransport:
         self._inner: IRaftTransport | None = None
         self._links: dict[int, int] = {}
         """The linked nodes, each with a number that identifies its current link."""
-        self._crews: dict[int, tuple[float, Table]] = {}
+        self._peer_workers: dict[int, tuple[float, Table]] = {}
         self._incarnations: dict[int, int] = {}
         """The linked local workers, each with a number that identifies its incarnation."""
         self._ways: dict[int, tuple[int, int, int]] = {}
@@ -131,7 +131,7 @@ class PrimaryWorkerTransport:
         incarnation of the process.
         """
         self._told: Table = {}
-        self._crew: Table = {}
+        self._own_workers: Table = {}
         self._next: IDelayedCall | None = None
         self._poll_scheduled = False
         self._reported_at_s = 0.0
@@ -172,7 +172,8 @@ class PrimaryWorkerTransport:
         worker, node = worker_of(node), node_of(node)
         if node == self._node:
             return 0 if self._inner is None else self._inner.waiting_bytes(worker + 1, lane)
-        remote_bytes = self._crews[node][1].get(worker, (0, 0))[1] if worker and node in self._crews else 0
+        is_listed = worker and node in self._peer_workers
+        remote_bytes = self._peer_workers[node][1].get(worker, (0, 0))[1] if is_listed else 0
         return self._outer.waiting_bytes(node, lane) + remote_bytes
 
     def drop(self, node: int) -> None:
@@ -184,7 +185,7 @@ class PrimaryWorkerTransport:
     def _linked(self, node: int) -> None:
         self._links[node] = self._number()
         if self._inner is not None:
-            self._outer.send(node, LANE, _told(CREW, self._crew))
+            self._outer.send(node, LANE, _told(CREW, self._own_workers))
         self._upper.linked(node)
         self._find_ways()
 
@@ -197,7 +198,7 @@ class PrimaryWorkerTransport:
         op = frame[OP_AT] if len(frame) > OP_AT else 0
         if op == CREW:
             crew = {worker: row for worker, row in _table(frame).items() if 0 < worker < WORKERS_MAX}
-            self._crews[node] = self._clock.seconds(), crew
+            self._peer_workers[node] = self._clock.seconds(), crew
             self._find_ways()
         elif op != HANDED:
             self._upper.received(node, frame)
@@ -256,7 +257,7 @@ class PrimaryWorkerTransport:
         self._poll_scheduled = False
         self._next = self._clock.callLater(POLL_INTERVAL_S, self._poll)
         now_s, inner = self._clock.seconds(), self._inner
-        self._crews = {node: each for node, each in self._crews.items() if now_s - each[0] < SILENT_S}
+        self._peer_workers = {node: each for node, each in self._peer_workers.items() if now_s - each[0] < SILENT_S}
         self._find_ways()
         if inner is None:
             return
@@ -264,8 +265,8 @@ class PrimaryWorkerTransport:
             worker: (incarnation, inner.waiting_bytes(worker + 1, LANE))
             for worker, incarnation in self._incarnations.items()
         }
-        if crew != self._crew or now_s - self._reported_at_s >= POLL_INTERVAL_S / 2:
-            self._crew, self._reported_at_s = crew, now_s
+        if crew != self._own_workers or now_s - self._reported_at_s >= POLL_INTERVAL_S / 2:
+            self._own_workers, self._reported_at_s = crew, now_s
             for node in self._links:
                 self._outer.send(node, LANE, _told(CREW, crew))
             for worker in self._incarnations:  # resent in case a worker's queue was full last time
@@ -280,7 +281,7 @@ class PrimaryWorkerTransport:
         """
         ways = {}
         for node, link in self._links.items():
-            for worker, (incarnation, _) in {0: (0, 0), **self._crews.get(node, (0.0, {}))[1]}.items():
+            for worker, (incarnation, _) in {0: (0, 0), **self._peer_workers.get(node, (0.0, {}))[1]}.items():
                 known = self._ways.get(process_of(node, worker))
                 unchanged = known is not None and known[1:] == (link, incarnation)
                 ways[process_of(node, worker)] = known if known and unchanged else (self._number(), link, incarnation)

@@ -137,7 +137,7 @@ class SlotSessions:
         self._holder = holder
         self._bytes_max = command_bytes_max
         self._own = own
-        self._brought: dict[int, int] = {}
+        self._unmigrated: dict[int, int] = {}
         """For each session that is still only in the old local store (``own``), its number in that store."""
         self._devices: dict[int, Device] = {}
         """The device of each session held here, which determines its group."""
@@ -176,7 +176,7 @@ class SlotSessions:
         Each session remains in that store until it has been replicated.
         """
         found = () if self._own is None else self._own.take()
-        self._brought = {self.first + at: each.number for at, each in enumerate(found, 1)}
+        self._unmigrated = {self.first + at: each.number for at, each in enumerate(found, 1)}
         return [structs.replace(each, number=self.first + at) for at, each in enumerate(found, 1)]
 
     def change(self, batch: Sequence[SessionChange], done: Done, holder: str = "") -> None:
@@ -272,7 +272,7 @@ class SlotSessions:
             first.done(first.error)
 
     def _leave_own(self, number: int) -> None:
-        before = self._brought.pop(number, None)
+        before = self._unmigrated.pop(number, None)
         if before is not None and self._own is not None:
             self._own.change([SessionChange(before, ended=True)], lambda error: None)
 
