@@ -167,7 +167,7 @@ class Client(QueueCalls):
 
         Returns:
             The subscription. Await it to wait for the server's confirmation. That raises ``Denied`` if the subscription
-                is not permitted.
+            is not permitted.
 
         Raises:
             BadName: If ``pattern`` is not valid.
@@ -519,8 +519,10 @@ class Client(QueueCalls):
 
     @cached_property
     def rooms(self) -> Rooms:
-        """The API for game rooms, as in ``await client.rooms.join_or_create("arena.*")``. See
-        ``docs/guides/games.md``."""
+        """The API for game rooms, as in ``await client.rooms.join_or_create("arena.*")``.
+
+        See ``docs/guides/games.md``.
+        """
         return Rooms(self._driver, self._call_node)
 
     # --- the session ----------------------------------------------------------------------------------------------

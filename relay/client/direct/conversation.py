@@ -86,7 +86,7 @@ class Direct:
 
         Returns:
             False if the send window is full. In that case, await :meth:`room` before sending more. If you keep sending,
-                the method eventually raises ``Full``.
+            the method eventually raises ``Full``.
         """
         check_name(name)
         self._listener.send(compose(kinds.PUSH, name, value, {}, codec))

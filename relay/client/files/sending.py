@@ -110,8 +110,9 @@ async def send(
 
 
 class FileSource:
-    """A ``Source`` for an open file. The constructor hashes the whole file, and raises ``ConfigError`` if it is not a
-    regular file.
+    """A ``Source`` for an open file.
+
+    The constructor hashes the whole file, and raises ``ConfigError`` if it is not a regular file.
     """
 
     def __init__(self, descriptor: int, name: str) -> None:

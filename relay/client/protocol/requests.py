@@ -206,8 +206,9 @@ class Requests:
             self._settle(request, final, now)
 
     def noticed(self, message: Message) -> None:
-        """Report an error frame that has no ``seq``. The server sends one to reject a message that expected no
-        response.
+        """Report an error frame that has no ``seq``.
+
+        The server sends such a frame to reject a message that expected no response.
         """
         self._effects.append(Notice(message.name, error_of(message)))
 
