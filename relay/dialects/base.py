@@ -5,7 +5,14 @@ Each connection has its own ``DialectProtocol``, a state machine that performs n
     bytes ─▶ DialectProtocol.receive ─▶ Messages ─▶ the core
     the core ─▶ SharedEncoding (once for all recipients) ─▶ DialectProtocol.send (per client) ─▶ DialectOutput
 
+Whatever protocol a client speaks, the core sees only relay's own messages. The *hello* is the request to start a
+session, the *welcome* is the response, and the *goodbye* closes the connection. All other messages to a client, apart
+from pings and pongs, are *session frames*. The core counts them, so that it can replay the missing ones when the client
+resumes its session.
+
 The contract is described in ``docs/internals/dialects.md``. ``relay.dialects.registry`` lists the protocols.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -21,10 +28,13 @@ from relay.wire.binary import FRAME_BYTES_MAX_AT_FIRST
 from relay.wire.message import Message
 
 ENCODINGS_FROM: Final = 8
-"""Lower numbers are reserved for relay's native encodings (``relay.wire.contracts``)."""
+"""The first encoding number for dialects. Lower numbers belong to relay's own protocol (``relay.wire.contracts``)."""
 
 PACED: Final = 0x80
-"""The write flag for data that its sender limits itself, and that therefore never makes a client a slow consumer."""
+"""A flag for ``DialectOutput.write``, which marks data whose sender waits for the client to catch up.
+
+Such data cannot accumulate without limit, so it never causes the client to be treated as a slow consumer.
+"""
 
 _encodings = count(ENCODINGS_FROM)
 
@@ -62,8 +72,9 @@ class DialectOutput(Protocol):
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
         """Send ``head`` and ``body`` together. A large ``body`` is not copied, so connections may share it.
 
-        To let the write be dropped for a slow client, pass on the ``key`` and ``flags`` that ``DialectProtocol.send``
-        received. Without them, either the data is delivered or the connection closes.
+        If the data may be dropped when the client is too slow, pass on the ``key`` and ``flags`` that
+        ``DialectProtocol.send`` received. Without them, the data is never dropped: it is delivered unless the
+        connection closes.
         """
 
     def ping(self) -> None:
@@ -85,7 +96,9 @@ class DialectOutput(Protocol):
         """Close the connection in the next reactor iteration, with one of ``kinds.CLOSE_REASONS``."""
 
     def rejected(self, error: RelayError, kind: int, name: str = "") -> None:
-        """Record in the log and the node's list of rejections that the protocol rejected or dropped a message.
+        """Report that the protocol rejected or dropped a message.
+
+        The error is logged and added to the node's list of rejections.
 
         Errors that come from the core have already been recorded.
 
@@ -110,7 +123,7 @@ class SessionState(Protocol):
 
     @property
     def received(self) -> int:
-        """The number of session frames that a resume does not replay.
+        """The number of frames at the start of the session that need not be replayed when the client resumes.
 
         The client has either received these frames or does not need them.
         """
@@ -125,7 +138,7 @@ class PersistentSessionState(SessionState, Protocol):
     """
 
     def dump(self) -> Mapping[str, bytes]:
-        """Serialize the state as named parts. Unchanged parts are not written to the store again."""
+        """Serialize the state as a mapping of named parts. Only changed parts are written to the store."""
 
     def hand_over(self) -> Mapping[str, bytes]:
         """Serialize the state for migration to another node. That node will answer any pending requests."""
@@ -151,8 +164,8 @@ class SharedEncoding:
     message cannot be represented in the protocol; it then counts as delivered to none of them.
 
     Attributes:
-        name: The channel of an event that many clients receive byte for byte, which makes the core consult
-            ``DialectProtocol.ready``. Otherwise "".
+        name: The event's channel, if many clients can receive exactly the same bytes for this event, and otherwise "".
+            The core looks this name up in each client's ``DialectProtocol.ready``.
         frames: A cache of the results of ``frame``.
     """
 
@@ -163,9 +176,11 @@ class SharedEncoding:
         self.frames: dict[int, bytes] = {}
 
     def frame(self, number: int) -> bytes:
-        """Return the bytes of frame variant ``number``, which several clients can share.
+        """Return the event as a complete frame that can be sent unchanged to several clients.
 
-        A client gets this variant if its ``DialectProtocol.ready`` maps the event's channel to ``number``.
+        A protocol may have several variants of the frame, such as one for each MQTT version, and ``number`` selects
+        one. Each client's ``DialectProtocol.ready`` maps the event's channel to the number of the variant that it
+        needs.
         """
         raise NotImplementedError
 
@@ -177,7 +192,7 @@ class SharedEncoding:
 class DialectProtocol:
     """Translates between one client's wire protocol and the core's messages.
 
-    Subclasses set ``name`` to that of their ``DialectSpec``, and implement ``receive`` and ``send``.
+    Subclasses set ``name`` to the name of their ``DialectSpec``, and implement ``receive`` and ``send``.
 
     Attributes:
         failed: The protocol error that ends the connection. Once it is set, ``receive`` is not called again.
@@ -187,11 +202,17 @@ class DialectProtocol:
     text = False
     """Whether WebSocket messages are sent as text instead of binary."""
     window_s: float | None = None
-    """How long the session stays resumable, or None for the default. Read when the connection is lost."""
+    """How long the session stays resumable, or None for the default.
+
+    The core reads this when the connection is lost.
+    """
     busy = False
-    """Whether the client has a backlog. Shared subscriptions then prefer members that have capacity."""
+    """Whether the client has a backlog. If so, shared subscriptions prefer other subscribers."""
     own_queue_bytes = 0
-    """The size of the messages that the protocol has queued for the client. Replays wait until it is small."""
+    """The size of the messages that the protocol has queued for the client.
+
+    A replay of earlier messages pauses until this backlog is small.
+    """
     password_optional = False
     """Whether to ignore the client's password on a node that has no credentials to check it against."""
     pending_close: tuple[int, str] | None = None
@@ -204,7 +225,7 @@ class DialectProtocol:
     If so, the protocol calls ``line.changed()`` after each change.
     """
     answers_cancel = False
-    """Whether the client also answers a cancelled call, if only to confirm the cancellation."""
+    """Whether the client responds even to a cancelled call. The response may merely confirm the cancellation."""
     uses_expire_at = False
     """Whether tokens may set the expiry of a connection or subscription with the ``expire_at`` claim."""
     aligned_records = False
@@ -221,13 +242,18 @@ class DialectProtocol:
     def __init__(self, setting: ListenerSettings) -> None:
         self.setting = setting
         self.ready: dict[str, int] = {}
-        """Channels whose events bypass ``send`` and are delivered at most once, as a frame shared with other clients.
-        Maps the channel name to the frame number for ``SharedEncoding.frame``.
+        """The channels whose events the core writes directly to the connection, without calling ``send``.
+
+        This maps each channel name to the argument for ``SharedEncoding.frame``, which returns a frame that is shared
+        with other clients. Such events are delivered at most once.
         """
         self.line: DialectOutput
         self.failed: RemoteProtocolError | None = None
         self.identity: Any = None
-        """The client's identity, available before the welcome. Setting it before the hello skips the authenticators."""
+        """The client's identity, which is available before the welcome is sent.
+
+        If the protocol sets it before sending the hello, the core does not authenticate the client.
+        """
         self.refused: RelayError | None = None
         """The reason the core rejected the client, set just before the goodbye."""
         self.frame_bytes_max = FRAME_BYTES_MAX_AT_FIRST
@@ -243,8 +269,8 @@ class DialectProtocol:
     def receive(self, data: bytes) -> Iterable[Message]:
         """Parse a chunk of a stream, or one WebSocket message, and return the messages that it completes.
 
-        The first message must be a hello whose body is a ``Login``. An implementation that is a generator can write
-        direct replies between messages, which keeps them in order.
+        The first message must be a hello whose body is a ``Login``. If this method is a generator, it can write its own
+        replies to the client between the messages that it yields. All replies then stay in request order.
         """
         raise NotImplementedError
 
@@ -288,16 +314,16 @@ class DialectProtocol:
     def unable(self, message: Message) -> str:
         """Explain why the client cannot handle the call ``message``, or return "" if it can.
 
-        The result follows "the provider of NAME" in an error message. This method is called only for calls that have
-        further parts or metadata.
+        The result completes an error message that starts with "the provider of NAME". An example is "takes no streamed
+        calls". This method is used only for calls that have metadata or are sent in several parts.
         """
         return "takes no streamed calls" if message.flags & kinds.MORE else ""
 
     def will_messages(self) -> Iterable[tuple[float, Message]]:
         """Return the will messages to publish when the connection is lost, closed or replaced.
 
-        Each is paired with a delay in seconds. It is published after that delay or at the end of the session, whichever
-        comes first, unless the client reconnects. ``math.inf`` waits for the end of the session.
+        Each is paired with a delay in seconds. Unless the client reconnects, the message is published after that delay
+        or at the end of the session, whichever comes first. A delay of ``math.inf`` means the end of the session.
         """
         return ()
 

@@ -1,6 +1,6 @@
 """Challenge-response authentication for WAMP and MQTT clients.
 
-Verification needs neither randomness nor slow key derivation. The methods are::
+Verifying a response needs no random numbers and no slow key derivation. The methods are::
 
     wampcra      HMAC-SHA256 of a string, keyed by a secret or by a key derived from a password with PBKDF2
     cryptosign   an Ed25519 signature of 32 bytes
@@ -32,14 +32,18 @@ SIGNATURE_BYTES: Final = 64
 TO_BE_PROVED: Final = "\0to be proved"
 """A placeholder password for a client that expects a challenge. It never matches a real password.
 
-Without it, the client would be treated as anonymous if no authenticator challenged it.
+If no authenticator challenges the client, this password makes the login fail. Without a password, the client would be
+admitted as anonymous.
 """
 _TOKEN: Final = re.compile(r"e[w-z0-9_-][\w-]*\.[\w-]+\.[\w-]*", re.ASCII)
 """Matches a JSON Web Token: three base64url parts, the first of which encodes an opening brace."""
 
 
 class AuthChallenge(msgspec.Struct):
-    """A challenge to send to a client. ``welcome`` holds the data to return in its welcome (``authextra``)."""
+    """A challenge to send to a client.
+
+    ``welcome`` holds the data to send to the client once it is authenticated (``authextra`` in WAMP's WELCOME).
+    """
 
     method: str
     extra: dict[str, Any]
@@ -69,7 +73,7 @@ class ScramPassword(msgspec.Struct, frozen=True):
 
 
 def is_token(password: str) -> bool:
-    """Return whether a password field holds a JSON Web Token. Containing two dots is not enough to qualify."""
+    """Return whether a password field holds a JSON Web Token, rather than a password that happens to have two dots."""
     return _TOKEN.fullmatch(password) is not None
 
 

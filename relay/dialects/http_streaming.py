@@ -25,8 +25,8 @@ class HttpStreamProtocol(DialectProtocol):
     """A protocol whose output is a streaming HTTP response.
 
     Attributes:
-        head: The response headers, written first. Empty if the protocol writes them itself, once it knows whether the
-            request succeeds.
+        head: The response headers, written first. This is empty if the protocol writes the headers itself, after it has
+            learned whether the request succeeds.
         beat: The keep-alive that ``DialectOutput.ping`` writes. The client need not answer it.
     """
 

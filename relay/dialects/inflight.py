@@ -1,4 +1,11 @@
-"""Tracks the frames that a client must acknowledge, and limits how many are in flight."""
+"""Tracks the frames that a client must acknowledge, and limits how many are in flight.
+
+A *session frame* is a message to the client that the core counts, so that it can be replayed when the client resumes
+its session. A frame's *position* is its number in that count, starting from 1. Its *packet number* is the 16-bit ID
+with which the client acknowledges it.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +31,9 @@ _dumped: Final = msgspec.msgpack.Decoder(tuple[int, int, list[tuple[int, int]]])
 class InflightWindow(Generic[T]):
     """Assigns packet numbers to frames that need an acknowledgement, and queues them while the window is full.
 
-    Call either ``number`` or ``unnumbered`` for each session frame (each frame that the core counts for resuming), in
-    order. At most ``under_way_max`` frames are in flight at a time (MQTT's Receive Maximum), and no further frame is
-    sent once they total ``in_flight_bytes_max``. After an acknowledgement, ``released`` yields the frames to send next.
+    Call either ``number`` or ``unnumbered`` for each session frame, in order. At most ``under_way_max`` frames are in
+    flight at a time (MQTT's Receive Maximum). Sending also stops once their total size reaches ``in_flight_bytes_max``.
+    After an acknowledgement, ``released`` yields the frames to send next.
 
     When the session resumes, the core replays its frames, starting with the oldest unacknowledged one. Frames that were
     in flight keep their numbers, and frames that needed no acknowledgement are not sent again.
@@ -69,21 +76,24 @@ class InflightWindow(Generic[T]):
         self._bytes = 0
         """The size of the queued frames that count against ``waiting_bytes_max``."""
         self._paced = 0
-        """The number of queued frames that were paced by their sender."""
+        """The number of queued frames that were passed to ``number`` with ``paced`` set."""
         self._expected = 0
         self._last = 0
         self._open: dict[int, int] = {}
         """Maps the position of each unacknowledged frame, in order, to its packet number (0 until it has one)."""
         self._positions: dict[int, int] = {}
         self._waiting: deque[tuple[int, T, int, int, bool]] = deque()
-        """For each queued frame: its position, the frame, its size, its part of ``_bytes``, and whether it is paced."""
+        """The queued frames, as tuples of (position, frame, size, amount added to ``_bytes``, paced)."""
         self._in_flight: dict[int, int] = {}
         """The size of each frame that is in flight on this connection, by position."""
         self._in_flight_bytes = 0
         self._position = 0
         self._seen = 0
         self.full = False
-        """Whether the queue has overflowed. No frame is accepted until a resume, so the connection must close."""
+        """Whether the queue has overflowed.
+
+        If so, the connection must close, because no frame is accepted until the session is resumed.
+        """
 
     @property
     def unacknowledged(self) -> int:
@@ -92,7 +102,10 @@ class InflightWindow(Generic[T]):
 
     @property
     def received(self) -> int:
-        """The number of session frames before the first unacknowledged one. A resume replays the frames after them."""
+        """The number of session frames before the first unacknowledged one.
+
+        When the client resumes its session, the replay starts with that unacknowledged frame.
+        """
         return next(iter(self._open)) - 1 if self._open else self._seen
 
     @property
@@ -166,11 +179,13 @@ class InflightWindow(Generic[T]):
 
         Args:
             size: The frame's size in bytes.
-            paced: Whether its sender waits for ``backlog_bytes`` to fall. Such a frame never overflows the queue.
+            paced: Whether the frame's sender pauses while ``backlog_bytes`` is high. Such a frame does not count
+                towards the queue's limits.
 
         Returns:
             The packet number, and whether the frame was sent before. The number is 0 if the frame must not be written
-            now, because it was queued, the client already has it, or the window is ``full``.
+            now. That is the case if the frame was queued, if the client already has it, or if the queue has overflowed
+            (``full``).
         """
         if self.full:
             return 0, False
@@ -180,7 +195,7 @@ class InflightWindow(Generic[T]):
             self._open[position] = 0
         elif position not in self._open:
             return 0, True
-        # Fast path: there is room.
+        # Fast path: the window has space, and no frame is queued.
         if (
             len(self._in_flight) < self.under_way_max and self._in_flight_bytes < self.in_flight_bytes_max
             and not self._waiting

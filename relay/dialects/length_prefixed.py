@@ -26,7 +26,10 @@ ONE_WAY_KINDS: Final = (kinds.PUSH, kinds.EVENT)
 KINDS: Final = {"call": kinds.PULL, "push": kinds.PUSH, "publish": kinds.PUBLISH}
 """Maps the kind names used in configured route tables to message kinds."""
 UNPACKED_BYTES_FREE: Final = 65_536
-"""Any frame may decompress to this size regardless of the ratio limit, because small bodies compress very well."""
+"""A frame may always decompress to this size, even if that exceeds ``limits.inflate_ratio_max``.
+
+Legitimate small bodies can have a very high compression ratio.
+"""
 UNPACK_LIMITS: Final = "limits.frame_bytes_max, limits.inflate_ratio_max"
 
 
@@ -97,7 +100,7 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
         return min(by_ratio, self.frame_bytes_max)
 
     def ask(self, note: Note) -> int:
-        """Record a pending request and return its ``seq``."""
+        """Record a pending request, and return the ``seq`` to use for it. ``answered`` later returns ``note``."""
         self._seq += 1
         self.asked[self._seq] = note
         return self._seq

@@ -1,8 +1,10 @@
 """The registry of supported wire protocols, with one ``DialectSpec`` per protocol and encoding.
 
+Each part of the server uses different fields of a spec:
+
     listeners        ``protocol`` is the name to list in a listener's ``protocols`` setting
     detection        ``first`` holds the initial bytes that identify a stream (``relay.protocols.sniff``)
-    WebSocket        ``subprotocols`` selects it, or ``path`` and ``queries`` if the client offers none
+    WebSocket        ``subprotocols`` selects the spec; if the client offers none, ``path`` and ``queries`` do
     metrics, logs    ``name``
     core             ``stream`` and ``messages`` create the protocol object (``relay.wire.contracts.Dialect``)
 
@@ -26,15 +28,15 @@ if TYPE_CHECKING:
 CARRIERS: Final = ("http", "websocket")
 """Transports that a listener's ``protocols`` may list in addition to the registered protocols."""
 ADMIN: Final = "admin"
-"""HTTP that serves only the admin interface."""
+"""The protocol name for HTTP connections that may use only the admin interface."""
 GRPC: Final = "grpc"
 """The transport for gRPC sessions and the gRPC API, detected by the HTTP/2 preface."""
 GRPC_FIRST: Final = b"PRI * HTTP/2.0\r\n"
 """The start of the HTTP/2 preface (RFC 9113 section 3.4), cut to the length that detection inspects."""
 PROXY: Final = "proxy"
-"""HTTP handled by the reverse proxy."""
+"""The protocol name for HTTP connections that the reverse proxy handles."""
 PROXY_FIRST: Final = tuple(bytes((letter,)) for letter in b"ABCDEFGHIJKLMNOPQRSTUVWXYZ")
-"""Any upper-case letter, because backends may support any method."""
+"""The initial bytes of a proxied connection. Any upper-case letter matches, because a backend may accept any method."""
 RELAY: Final = "relay"
 WAMP: Final = "wamp"
 MQTT: Final = "mqtt"
@@ -45,7 +47,7 @@ MAJULA: Final = "majula"
 ANY: Final = (b"",)
 SIGNALING: Final = "majula-signaling"
 OWN_UPGRADES: Final = frozenset((MAJULA, SIGNALING))
-"""Protocols whose WebSockets are opened by HTTP routes, which check a key first."""
+"""The protocols whose own HTTP routes handle the WebSocket upgrade, because a key must be checked first."""
 HTTP_METHODS: Final = tuple(
     b"%b " % method
     for method in (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT")
@@ -58,16 +60,16 @@ class DialectSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         first: The prefixes that identify a stream. On one listener, no protocol's prefix may start with another's. An
-            empty prefix matches anything except HTTP, so the protocol can share a listener only with the HTTP-based
-            transports.
+            empty prefix matches anything except HTTP. A protocol with an empty prefix can therefore share a listener
+            only with the HTTP-based transports.
         quiet: Clients may connect without sending anything. They are served immediately if the listener has no other
             protocol.
         stream: Creates the protocol object for a stream, or None if streams are not supported.
         bare: Clients offer no subprotocol, even on the listener's own WebSocket path.
         any_path: Clients that offer one of the subprotocols may connect to a path that no other protocol uses.
-        star_origin: Clients send ``Origin: *``, because their original server accepts nothing else by default.
-        library_origin: The ``Origin`` that the protocol's client library always sends. It counts as no origin, unless
-            the request comes from a browser.
+        star_origin: Clients send ``Origin: *``, because the protocol's reference server requires that by default.
+        library_origin: The ``Origin`` that the protocol's client library always sends. Unless the request comes from a
+            browser, this value is treated like a missing header.
         text: WebSocket messages are text instead of binary.
         messages: Creates the protocol object for a WebSocket, or None if WebSocket is not supported.
     """
@@ -126,8 +128,8 @@ def _wamp(name: str) -> Callable[[ListenerSettings], BoundedDialect]:
 def _wamp_rows() -> Iterator[DialectSpec]:
     """Yield a spec for each WAMP serializer on WebSocket, batched WebSocket and RawSocket.
 
-    The second byte of a RawSocket handshake holds the client's size limit and the serializer number. The last spec
-    rejects handshakes with an unknown serializer number.
+    The second byte of a RawSocket handshake holds the client's size limit and the serializer number. The last spec that
+    is yielded rejects handshakes with an unknown serializer number.
     """
     others = set(range(16))
     for number, form in enumerate(("json", "msgpack", "cbor"), 1):
@@ -284,8 +286,9 @@ class SubprotocolSelector:
     """Selects the protocol of a WebSocket from its path and the subprotocols that the client offers.
 
     On the listener's own ``path``, any enabled subprotocol may be used. Some protocols also have a path of their own,
-    which several specs may share. There, the subprotocol selects the spec; failing that, the query string does. The
-    first spec for that path is the default. The specs named in ``disabled`` are never selected.
+    which several specs may share. On such a path, the spec is selected by the subprotocol or, if that does not match,
+    by the query string. If neither matches, the first spec for the path is used. The specs named in ``disabled`` are
+    never selected.
     """
 
     __slots__ = ("_anywhere", "_rows", "paths", "subprotocols")

@@ -43,7 +43,7 @@ STATUSES: Final = {
     errors.Refused.code: 104, errors.BadName.code: 255, errors.Unsupported.code: 255,
 }  # fmt: skip
 ERRORS: Final = {status: code for code, status in reversed(STATUSES.items())}
-"""Maps each status back to the first error that ``STATUSES`` lists for it."""
+"""Maps each Cable status to a relay error. If several errors in ``STATUSES`` share a status, the first is used."""
 
 
 def codec_of(payload: bytes) -> int:

@@ -3,8 +3,10 @@
     CONNECT ─▶ hello, with the client ID as the device      MESSAGE ─▶ push or publish, depending on its kind
     REQUEST ◀─▶ a call, in either direction                 CLOSE ◀─▶ goodbye
 
-Cable does not acknowledge messages, so a rejected message is only logged. Its client reads a packet's body with one
-call, so a body is never written in parts.
+Cable does not acknowledge messages, so a rejected message is only logged. Cable's client expects to get a packet's
+whole body from a single read, so relay never writes a body in parts.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ WRONG_PASSWORD: Final = "the password is not the listener's cable.shared_passwor
 
 
 class EncodedMessage(SharedEncoding):
-    """An outgoing message. ``packet`` caches its encoding if that is the same for all recipients."""
+    """An outgoing message. ``packet`` caches the encoded packet if all recipients get the same bytes."""
 
     packet = b""
 
@@ -240,7 +242,8 @@ def _with(
 def _before(key: int, value: str, properties: Properties) -> Properties:
     """Add a property at the start of a list of properties.
 
-    Putting it first means that the sender cannot forge it, and that it is not dropped if there are too many properties.
+    It replaces any property with the same key, so the sender cannot forge it. It comes first so that it is kept if the
+    list is too long and gets truncated.
     """
     properties.pop(key, None)
     return {key: value} | properties

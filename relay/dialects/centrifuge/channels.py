@@ -1,6 +1,7 @@
 """Maps Centrifuge channels to relay names, and holds the state of a subscription.
 
-The namespace becomes the first segment, and the rest is escaped by ``relay.wire.names``::
+A channel's namespace, which is the part before the colon, becomes the first segment of the name. The rest is escaped by
+``relay.wire.names``::
 
     news:a.b  ◀─▶  news.a%2Eb
 """

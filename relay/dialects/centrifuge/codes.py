@@ -1,4 +1,4 @@
-"""Centrifuge's error codes and close codes, and their mapping from relay's.
+"""Defines Centrifuge's error codes and close codes, and converts relay's errors and close reasons to them.
 
 SDKs reconnect after close codes 3000-3499, 4000-4499 and any code below 3000 except 1009. They do not reconnect after
 3500-3999 or 4500-4999. An error marked ``temporary`` makes them subscribe again.

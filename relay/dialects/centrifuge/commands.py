@@ -30,7 +30,8 @@ class Subscribe(msgspec.Struct, frozen=True):
     """Subscribes to a channel.
 
     Attributes:
-        flag: A bit field. With 2 set, a failed recovery is an error instead of ``recovered: false``.
+        flag: A bit field. If the bit with the value 2 is set, a failed recovery is an error instead of
+            ``recovered: false``.
         tf: A filter on publication tags.
     """
 
@@ -182,8 +183,8 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
 def checked(command: Command, empty: bool) -> tuple[int, object]:
     """Return a command's ID and request.
 
-    Raises ``CentrifugeProtocolError`` if the command is incomplete. A command that is ``empty`` is a pong, and is
-    accepted.
+    Raises ``CentrifugeProtocolError`` if the command is incomplete. The exception is a pong, which has no content at
+    all; the caller indicates this by setting ``empty``.
     """
     request = command.request()
     if request is None and not empty:

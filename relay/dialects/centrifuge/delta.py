@@ -24,16 +24,16 @@ BLOCK: Final = 12
 NEAR: Final = 256
 """How many bytes to search on either side of the expected position."""
 MISSES_MAX: Final = 256
-"""Stop searching after this many consecutive misses, because the payloads have little in common."""
+"""The search stops after this many consecutive blocks without a match, because the payloads have little in common."""
 
 Piece = tuple[int, int, int]
-"""A start and end in the new payload, and the matching offset in the old one (-1 for new data)."""
+"""A range of the new payload: its start, its end, and the offset of the same bytes in the old payload (or -1)."""
 
 
 def delta(old: bytes, new: bytes, text: bool = False) -> bytes:
     """Return the delta that turns ``old`` into ``new``.
 
-    If ``text`` is true and both inputs are valid UTF-8, so is the delta.
+    If ``text`` is true and both inputs are valid UTF-8, then the delta is valid UTF-8 too.
     """
     parts = [_number(len(new)), b"\n"]
     for start, end, at in _pieces(old, new, text and not new.isascii()):

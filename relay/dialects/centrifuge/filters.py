@@ -3,8 +3,8 @@
     {"key": "ticker", "cmp": "eq", "val": "BTC"}      a comparison
     {"op": "and", "nodes": [{…}, {…}]}                a combination with and, or, or not
 
-A missing tag counts as an empty string for ``in`` and ``nin``. It is unequal to every value, and fails all string and
-numeric comparisons.
+For the operators ``in`` and ``nin``, a missing tag counts as an empty string. For the other operators, a missing tag is
+unequal to every value, and fails all string and numeric comparisons.
 """
 
 from __future__ import annotations

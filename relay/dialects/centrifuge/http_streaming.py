@@ -1,8 +1,8 @@
 """Centrifuge's HTTP streaming, server-sent events (SSE) and unidirectional transports.
 
 On a bidirectional transport, replies and pushes arrive in a streaming response, and the client posts further commands
-to ``/emulation``. Such a request may reach any node, so it names the session and includes a secret issued to the
-client.
+to ``/emulation``. Such a request may reach any node of the cluster. It therefore includes a *session address*, which
+the server issued to the client. The address consists of a secret, the session ID and the realm.
 
 On a unidirectional transport, the client sends only the connect request. Replies have no IDs and pushes have no
 envelope, so that a web page can read them without an SDK.
@@ -39,7 +39,7 @@ _connect: Final = msgspec.json.Decoder(c.Connect).decode
 
 
 def target_of(address: str) -> tuple[str, Target]:
-    """Parse the session address issued to a client into a realm and a target."""
+    """Parse a client's session address. Return the realm, and a ``Target`` that routes commands to the session."""
     secret, _, place = address.partition(SEPARATOR)
     session, _, realm = place.partition(SEPARATOR)
     return realm, Target.for_commands(session, secret)

@@ -4,6 +4,8 @@
 
 A client may send further commands in the same frame as its ``connect`` command. The core buffers those commands, and
 this module buffers their replies until the reply to ``connect`` has been sent.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ HEARTBEATS_TO_PING: Final = 1.5
 """The core pings at most this many heartbeat intervals after the client's last activity."""
 VERSION: Final = "relay"
 FRAME: Final = 0
-"""The number of the frame shared by all clients of an encoding (see ``DialectProtocol.ready``)."""
+"""The value to store in ``DialectProtocol.ready``. Each encoding has only one variant of its shared frames."""
 FOSSIL: Final = "fossil"
 """The delta format that the SDKs support."""
 PUSH_FIELDS: Final = ("recoverable", "positioned", "epoch", "offset", "data")
@@ -63,7 +65,7 @@ class CentrifugeProtocol(DialectProtocol):
         self._requests = CommandHandler(setting, self.form, self._write_reply)
         self.ready = self._requests.ready
         self._unwanted: list[str] = []
-        """Channels to unsubscribe from, because the core subscribed but the client was sent an error."""
+        """Channels whose subscription the core accepted although the client got an error. They must be unsubscribed."""
         self._connect_id = 0
         self._welcome: Welcome | None = None
         """The core's welcome, held until the connect reply is sent."""
@@ -132,8 +134,9 @@ class CentrifugeProtocol(DialectProtocol):
     def _sent(self) -> None:
         """Discard a ``send`` command, and ping the client if a ping is due.
 
-        A ping is due one heartbeat interval after the last one. The core never pings a client that keeps sending, so
-        without these pings the SDK would conclude that the server is gone.
+        A ping is due one heartbeat interval after the last one. The core pings only idle clients, and a ``send``
+        command gets no reply. A client that keeps sending such commands would therefore receive nothing, and its SDK
+        would conclude that the server is gone.
         """
         now = self.setting.wall()
         if now - self._pinged_at >= self.setting.timing.heartbeat_s:
@@ -286,7 +289,7 @@ class CentrifugeProtocol(DialectProtocol):
         return {"client": self._session, "version": VERSION}
 
     def _handle_goodbye(self) -> None:
-        """Handle a goodbye. The close code gives the reason.
+        """Handle the core's decision to close the connection. The client learns the reason from the close code.
 
         An expired token is also reported as an error reply, which makes the SDK fetch a new one.
         """

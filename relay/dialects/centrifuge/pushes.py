@@ -1,6 +1,8 @@
 """Converts the core's messages to Centrifuge pushes (server-initiated messages).
 
 Each push is encoded once and shared by all clients that use the same encoding.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Builds the ``result`` of each Centrifuge reply from the core's response."""
+"""Builds the ``result`` of each Centrifuge reply from the core's response.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,10 @@ from relay.wire.handshake import HistoryEnd, Members, Subscribed, read
 from relay.wire.message import Message
 
 REFRESH_AHEAD_S: Final = 25.0
-"""How many seconds to subtract from a token's lifetime in the ``ttl`` sent to the client, up to half of it.
+"""The ``ttl`` that is sent to a client is this many seconds shorter than its token's remaining lifetime.
 
-SDKs refresh a token only when ``ttl`` has elapsed. With the full lifetime, the token would have expired by then.
+SDKs refresh a token only when ``ttl`` has elapsed, so without this margin the token would already have expired. The
+margin is never more than half of the remaining lifetime.
 """
 
 
@@ -62,7 +66,8 @@ def lifetime(left_s: float | None) -> Json:
 def subscribed(message: Message, joining: PendingSubscription) -> Json:
     """Build the result of a subscribe command.
 
-    Missed publications follow as separate pushes. The SDKs count those pushes starting from the result's ``offset``.
+    Missed publications follow as separate pushes. The SDKs expect the offsets of those pushes to continue from the
+    result's ``offset``.
     """
     reply = read(message, Subscribed)
     document = lifetime(joining.ttl_s)
@@ -85,7 +90,10 @@ def presence(message: Message) -> Json:
 
 
 def presence_stats(message: Message) -> Json:
-    """Build the result of presence_stats. Users are counted only among the members that the core lists."""
+    """Build the result of presence_stats.
+
+    The user count covers only the members in the core's response, whose list may be truncated.
+    """
     members = read(message, Members)
     return {"num_clients": members.count, "num_users": len({each.user for each in members.members})}
 

@@ -1,6 +1,8 @@
 """Translates Centrifuge commands into requests to the core.
 
 Invalid commands are rejected here, without involving the core.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ from relay.wire.message import Message
 
 NO_RECOVERY: Final = c.Subscribe()
 BEGINNING_MS: Final = 1
-"""The start time for a client that recovers without a position, and so wants the entire history."""
+"""The time from which to replay a history if the client asks for recovery without giving a position.
+
+Such a client gets the entire history.
+"""
 NONE: Final[tuple[Message, ...]] = ()
 
 
@@ -53,7 +58,7 @@ class CommandHandler:
         self.ready: dict[str, int] = {}
         self.claims: Claims = NOTHING
         self.user: object = ""
-        """The user, taken from the token until the core confirms it."""
+        """The user name. It is read from the unverified token at first, and later confirmed by the core."""
 
     def may(self, channel: str) -> bool:
         """Return whether this client may use ``channel``.

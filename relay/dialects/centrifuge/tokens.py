@@ -1,6 +1,8 @@
 """Reads Centrifuge's claims, such as channels and client info, from a JSON Web Token.
 
 Nothing is verified here. The core receives the same token, and the claims take effect only if it accepts the token.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -14,11 +16,13 @@ TOKEN_BYTES_MAX: Final = 65_536
 
 
 class ServerSideSubscription(msgspec.Struct, frozen=True):
-    """The options of a server-side subscription. Other options are ignored in favour of relay's channel rules.
+    """The options of a server-side subscription.
+
+    Centrifuge defines further options. They are ignored, because relay's channel rules apply instead.
 
     Attributes:
-        info: Shown to other subscribers. ``b64info`` is its base64 alternative.
-        data: Sent to the client. ``b64data`` is its base64 alternative.
+        info: Shown to other subscribers. It may be given in base64 as ``b64info`` instead.
+        data: Sent to the client. It may be given in base64 as ``b64data`` instead.
     """
 
     info: Any = None
@@ -32,7 +36,7 @@ class Claims(msgspec.Struct, frozen=True):
 
     Attributes:
         channels: Channels to subscribe the client to, in addition to the keys of ``subs``.
-        info: Connection or channel info shown to other clients. ``b64info`` is its base64 alternative.
+        info: Connection or channel info shown to other clients. It may be given in base64 as ``b64info`` instead.
         channel: The channel of a subscription token.
         sub: The user.
         expire_at: Overrides ``exp`` as the expiry of the connection or subscription. 0 means never.

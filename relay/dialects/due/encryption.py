@@ -7,7 +7,7 @@ RSA splits the payload into blocks and concatenates their ciphertexts. ECC is EC
 
     ephemeral public key, uncompressed │ IV │ AES-CTR ciphertext │ HMAC of the IV, the ciphertext and s2
 
-Callers supply the random bytes for ECIES. OpenSSL generates those for RSA's padding itself.
+Callers supply the random bytes for ECIES. For RSA padding, OpenSSL generates its own random bytes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ HASHES: Final[dict[str, Callable[[], hashes.HashAlgorithm]]] = {
     "sha512": hashes.SHA512,
 }  # fmt: skip
 CURVES: Final = {"secp256r1": ("sha256", 16), "secp384r1": ("sha384", 24)}
-"""The hash and the AES key size for each curve. due's encryptor fails with its other curves, P-224 and P-521."""
+"""The hash and the AES key size for each curve.
+
+due also lists P-224 and P-521, but its own encryptor fails with them.
+"""
 IV_BYTES: Final = 16
 PKCS1_PADDING_BYTES: Final = 11
 _PEM: Final = re.compile(r"-----BEGIN [A-Z ]*KEY-----([A-Za-z0-9+/=\s]+)-----END")
@@ -70,7 +73,7 @@ class Encryptor:
             raise RemoteProtocolError("a payload cannot be decrypted; the client must match due.encryptor") from None
 
     def for_client(self, message: Message, random_bytes: RandomBytes) -> bytes:
-        """Encrypt a message's body for a client. A broadcast is encrypted once, because all clients have one key."""
+        """Encrypt a message's body for a client. A broadcast is encrypted once, because all clients share a key."""
         if message is not self._latest[0]:
             body = bytes(message.body)
             self._latest = (message, self._scheme.encrypt(self._public, body, random_bytes) if body else b"")

@@ -78,8 +78,8 @@ class FrameLayout:
     def place_of(self, message: Message, route: int | None = None, seq: int = 0) -> tuple[int, int] | None:
         """Choose the route and seq with which to send ``message``.
 
-        The message's metadata has the highest precedence, followed by this function's arguments, and then the message's
-        name.
+        Values in the message's metadata take precedence over this method's arguments. If neither gives a route, it is
+        derived from the message's name.
         """
         metadata = message.get(kinds.METADATA) or {}
         wanted, wanted_seq = whole(metadata.get(ROUTE, "")), whole(metadata.get(SEQ, ""))

@@ -29,7 +29,7 @@ GATE, NODE = 1, 2
 CONNECTION, USER = 1, 2
 """Values of ``kind`` in requests that address clients: the targets are connection IDs or user IDs."""
 CONNECTED, BOUND, DISCONNECTED = 1, 2, 3
-"""Values of ``kind`` in a trigger. due calls the second one Reconnect."""
+"""Values of ``kind`` in a trigger request, which reports a connection event. due's name for ``BOUND`` is Reconnect."""
 STATES: Final = ("shut", "work", "busy", "hang")
 """State names, indexed by the ``kind`` of ``SET_STATE``."""
 
@@ -61,8 +61,10 @@ LAYOUTS: Final = {
     GET_STATE: (),
     SET_STATE: ("kind",),
 }
-"""The fields of each request. ``text`` and ``frame`` take the rest of the body, ``short text`` has a u8 length, and
-``targets`` has a u16 count.
+"""The fields of each request.
+
+A ``text`` or ``frame`` field occupies the rest of the body. A ``short text`` field starts with a u8 length, and a
+``targets`` field starts with a u16 count.
 """
 NUMBERS: Final = {"kind": BYTE, "force": BYTE, "target": ID, "uid": ID}
 

@@ -1,7 +1,9 @@
 """Translates between the client frames of the "due" game server framework and the core's messages.
 
 The protocol has no login. The session starts with the connection and is anonymous until a handler binds it to a user.
-The protocol has no errors either, so a rejected frame gets no response and the reason is logged.
+The protocol has no error messages either. A rejected frame therefore gets no response, and the reason is only logged.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations

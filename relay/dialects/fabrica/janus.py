@@ -117,7 +117,8 @@ class JanusProtocol(PackProtocol):
     def _failed(self, error: Message, asked: Packet) -> None:
         """Report a failed call to the client.
 
-        If the call was a heartbeat that no application handles, answer the heartbeat instead.
+        Heartbeats are forwarded as calls too. If the application has no handler for them, answer the heartbeat here
+        instead of reporting an error.
         """
         if (asked.mod, asked.seq) == (SYSTEM, HEARTBEAT) and error.get(kinds.ERROR_CODE) == errors.NoProvider.code:
             asked.data = flat((1, int(self.setting.wall())), (2, SUCCEEDED))

@@ -4,6 +4,8 @@
 
 An anonymous session starts with the connection. The first pack is the application's login: a call whose handler may
 bind the session to a user. The client must wait for the reply before sending more, and an error closes the connection.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ PLAYER: Final = "player"
 AUTH: Final = "fabrica.auth"
 PACK: Final = "fabrica.pack"
 RAW: Final = Packet()
-"""The placeholder request for a pack that is not parsed."""
+"""The packet that is recorded as the pending request when a pack is forwarded without being parsed."""
 
 
 class PackProtocol(LengthPrefixedProtocol[Packet]):
@@ -88,7 +90,10 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
         return Message(kinds.PULL, name, body, kinds.CODEC_NUMBERS[self.options.codec], 0, self.ask(packet), fields)
 
     def write(self, pack: bytes, key: str | None = None, flags: int = 0) -> None:
-        """Send a pack, unless it is empty or so large that the client would close the connection."""
+        """Send a pack to the client.
+
+        It is dropped if it is empty, or if it is so large that the client would close the connection.
+        """
         if len(pack) > self.options.pack_bytes_max:
             reason = f"a pack of {len(pack)} bytes was dropped; clients accept at most {self.options.pack_bytes_max}"
             self.setting.warn(f"{self.name} large", f"{self.name}: {reason} ({self.name}.pack_bytes_max)")

@@ -25,7 +25,7 @@ class _Question(msgspec.Struct, forbid_unknown_fields=True):
 def reflected(question: bytes, host: str, port: int, bytes_max: int | None) -> bytes | None:
     """Build the response to a datagram from ``host`` and ``port``, or return None if it is not a valid request.
 
-    Trailing keys are dropped until the response fits in ``bytes_max``.
+    If the response is larger than ``bytes_max``, keys are dropped from its end until it fits.
     """
     if len(question) > QUESTION_BYTES_MAX:
         return None

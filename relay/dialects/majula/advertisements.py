@@ -1,6 +1,7 @@
 """Announces the local node's topics and functions to the Majula network.
 
-Topics are flooded every second. Functions are flooded every ten seconds, and whenever they change.
+Announcements are *flooded*: each node passes them on to all its neighbours. The topics are announced every second. The
+functions are announced every ten seconds, and whenever they change.
 """
 
 from __future__ import annotations

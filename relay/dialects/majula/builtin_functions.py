@@ -1,4 +1,7 @@
-"""The built-in functions of a Majula node (provider ``init``). A procedure of the same name takes precedence."""
+"""The built-in functions that every Majula node offers under the provider name ``init``.
+
+If a relay procedure with the same name is registered, it is called instead of the built-in function.
+"""
 
 from __future__ import annotations
 

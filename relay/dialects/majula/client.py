@@ -4,7 +4,7 @@
     RPC ─▶ a call                        RPC_CALL_FROM_REMOTE ◀─▶ RETURN_RESULT
 
 Methods that concern the node itself go to ``ClientBackend``. Most Majula methods have no response. If relay rejects one
-of those, it sends an ``ERROR`` message. Majula clients ignore that message, as they do any unknown method.
+of those, it sends an ``ERROR`` message. That is not a Majula method, so Majula's own clients ignore it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ from relay.wire.message import Fields, Message
 from relay.wire.names import to_text
 
 DEVICE: Final = "majula"
-"""The device of every client that has an ID, so that a second connection with that ID replaces the first."""
+"""The device name for every client that has an ID.
+
+A new session replaces one with the same user and device, so a second connection with the same ID replaces the first.
+"""
 RESPONSES: Final = {
     "GET_ELECTION_STATUS": "ELECTION_STATUS_RESULT",
     **{each: f"{each}_RESPONSE" for each in ("PUT_IN_GROUP", "DELETE_FROM_GROUP", "GET_FROM_GROUP", "CONNECT_TO_NODE")},
@@ -51,10 +54,10 @@ class ClientBackend(Protocol):
         """Execute a method, ignoring unknown ones. Raises ``RelayError`` on failure."""
 
     def built_in(self, function: str, args: Args, done: Done, provided: bool) -> bool:
-        """Handle a call to the ``init`` provider, or return False to leave it to a registered procedure.
+        """Handle a call to a built-in function. Return False if a registered procedure should handle it instead.
 
         Args:
-            provided: Whether such a procedure might exist.
+            provided: Whether a procedure with the function's name might be registered.
         """
 
 

@@ -25,7 +25,7 @@ MORE: Final = 4
 TTL: Final = 100
 """The hop limit of a new message."""
 NODE_CHARACTERS_MAX: Final = 60
-"""Keeps a node ID with its ``majula:`` prefix within 255 bytes."""
+"""The maximum length of a node ID. Together with the prefix ``majula:``, the ID must fit in 255 bytes."""
 
 HEARTBEAT: Final = 0
 COST_REQUEST: Final = 1
@@ -48,7 +48,7 @@ RESEND: Final = 18
 RAFT_GROUPS: Final = 22
 RAFT: Final = 23
 FLOODED: Final = frozenset((TOPIC_INIT, TOPIC_EXIT, TOPICS, SERVICES, 19, 20, RAFT_GROUPS))
-"""The message types that are flooded to all nodes. 19 and 20 belong to Raft, and relay only forwards them."""
+"""The message types that are flooded to all nodes. Types 19 and 20 belong to Raft; relay only forwards them."""
 
 NodeId = Annotated[str, msgspec.Meta(max_length=NODE_CHARACTERS_MAX)]
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]

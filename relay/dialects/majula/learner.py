@@ -1,10 +1,11 @@
 """Follows the log of a Raft group that Majula nodes run, without voting and without I/O.
 
-The leader sends AppendEntries messages to each of its learners: heartbeats without entries, and the tail of its log
-when an entry is proposed or a message is rejected.
+A non-voting follower is called a *learner*. The leader sends two kinds of AppendEntries message to each learner. A
+heartbeat has no entries. The other kind carries the tail of the leader's log, and is sent when an entry is proposed or
+when the learner has rejected a message.
 
-The leader indexes its log with the positions that a response reports, and crashes if one is out of range. A response
-therefore names only positions that the leader's own message proves to exist.
+Majula's leader uses the positions in a response as indexes into its log, and crashes if one is out of range. This
+module therefore reports a position only if the leader's own message shows that the position exists.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ APPEND_RESPONSE: Final = 3
 PUT: Final = 0
 DELETE: Final = 1
 NO_TERM: Final = -1
-"""A ``ConflictTerm`` that no entry has. It makes the leader continue at ``ConflictIndex`` instead of one entry back."""
+"""A value for ``ConflictTerm`` that matches no log entry.
+
+It makes the leader resend its log from ``ConflictIndex``, instead of stepping back one entry at a time.
+"""
 NO_KEY: Final = "leveldb: not found"
 """Majula's error message for a key that does not exist."""
 OVERHEAD_BYTES: Final = 128
@@ -31,7 +35,7 @@ Index = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
 class Command(msgspec.Struct, rename="pascal"):
-    """An operation in the log. Those other than ``PUT`` and ``DELETE`` change the list of learners."""
+    """An operation in the log. All operations except ``PUT`` and ``DELETE`` change the list of learners."""
 
     op: Int64
     key: str = ""
@@ -101,7 +105,7 @@ class Replica:
         return self._bytes > self._bytes_max
 
     def tick(self) -> None:
-        """Count a second, after which missing entries may be requested again."""
+        """Record that one second has passed. Missing entries are requested at most once per second."""
         self.lag_s += 1
         self._requested = False
 

@@ -4,13 +4,15 @@ This module reassembles fragmented messages and handles the registration, the si
 
     bytes ─▶ fragments ─▶ Frame ─▶ Network.check (first message) or Network.receive (all others)
 
-To the core, a link is a session without permissions, with the limits, outbox and timeouts of any connection. Its
-messages are interpreted by the ``LinkHost``, which all links in a process share.
+The core treats a link as a session that has no permissions, so the usual connection limits, send buffer and timeouts
+apply to it. The link's messages are interpreted by the ``LinkHost``, which all links in a process share.
 
-A recent registration can be replayed: any node that has not seen it yet accepts it from anyone. On an inbound link,
-relay therefore sends its own registration only after receiving a valid one.
+Anyone who obtains a recent registration can replay it to a node that has not seen it yet, and so pose as its sender. On
+an inbound link, relay therefore sends its own registration only after it has received a valid one from the peer.
 
 An admitted link carries the traffic of many clients, so an unusable message is dropped without closing the link.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations

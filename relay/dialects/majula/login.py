@@ -10,10 +10,13 @@ from relay.errors import BadName
 from relay.wire.names import check_name
 
 ID_BYTES_MAX: Final = 128
-"""Leaves space for both an ID and a function in a procedure name."""
+"""The maximum length of an ID. A procedure name must have space for both the ID and a function name."""
 
 Admit = Callable[[str], tuple[Any, str]]
-"""Admits a client ID. Returns the session's identity, or None and a token for the authenticators. Raises ``Denied``."""
+"""A function that decides whether to admit a client ID, and returns an (identity, token) pair or raises ``Denied``.
+
+If the identity is None, the core authenticates the client with the token.
+"""
 
 
 def check_id(text: str, what: str) -> None:

@@ -10,6 +10,8 @@
 Characters that are not allowed in a name are escaped by ``relay.wire.names``. The mapping is one-to-one and reversible.
 The reverse functions return None for names that have no Majula equivalent, such as ``a|b`` and ``init.x``. A mapped
 name may be empty or too long, in which case the core rejects it.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Manages the links to neighbouring Majula nodes: admission, cost measurement and link selection."""
+"""Manages the links to neighbouring Majula nodes: admission, cost measurement and link selection.
+
+A link's *cost* is its round-trip time. It is measured by sending a cost request, which the neighbour echoes.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,10 @@ The value is high, so that a link that never answers is chosen last.
 PROBES_MAX: Final = 8
 """The maximum number of unanswered cost requests per link."""
 SETTLE_S: Final = 1.0
-"""The time that a neighbour is given to process the response to its first cost request."""
+"""How long to allow for a neighbour to process the response to its first cost request.
+
+A Majula node adds the link to its own routing table only when it gets that response.
+"""
 
 
 class DuplicateFilter:
@@ -55,7 +61,7 @@ class DuplicateFilter:
 class _Meter:
     """The measured cost of a link. ``probes`` maps the text of each pending cost request to its send time.
 
-    ``mutual_s`` is the time from which the neighbour is known to have its own link to this node.
+    ``mutual_s`` is the time from which the neighbour is known to have this link in its own routing table.
     """
 
     def __init__(self) -> None:
@@ -67,8 +73,8 @@ class _Meter:
 class Neighbours:
     """The admitted links of the local node.
 
-    A neighbour may have several links, for example when both sides connect. Messages use the newest, because an older
-    one may have failed unnoticed.
+    A neighbour may have several links, for example when both sides connect. Messages are sent on the newest link,
+    because an older link may have failed unnoticed.
     """
 
     def __init__(self, options: Majula) -> None:
@@ -109,7 +115,7 @@ class Neighbours:
         self.newest = {each.peer: each for each in self._meters}
 
     def write(self, link: MajulaLinkProtocol, frame: Frame) -> None:
-        """Send ``frame`` one hop."""
+        """Send ``frame`` to the neighbour at the other end of ``link``."""
         frame.last_sender, frame.route = self._options.node, link.peer if frame.to else ""
         link.write(frame)
 
@@ -125,12 +131,12 @@ class Neighbours:
         return {node: self._meters[link].cost or COST_UNMEASURED for node, link in self.newest.items()}
 
     def confirm(self, link: MajulaLinkProtocol, from_s: float) -> None:
-        """Record that the neighbour has its own link to this node from the time ``from_s`` at the latest."""
+        """Record that the neighbour will have ``link`` in its own routing table by the time ``from_s``."""
         meter = self._meters[link]
         meter.mutual_s = min(meter.mutual_s, from_s)
 
     def is_mutual(self, link: MajulaLinkProtocol, now_s: float) -> bool:
-        """Return whether the neighbour is known to have its own link to this node."""
+        """Return whether the neighbour is known to have ``link`` in its own routing table."""
         return link in self._meters and self._meters[link].mutual_s <= now_s
 
     def probe(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
@@ -141,7 +147,10 @@ class Neighbours:
             del probes[next(iter(probes))]
 
     def measure(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
-        """Update a link's cost from a response. Averaging keeps one slow response from changing routes."""
+        """Update a link's cost from a response.
+
+        The cost is a moving average, so that a single slow response does not change the routes.
+        """
         meter = self._meters[link]
         sent_s = meter.probes.pop(text, None)
         if sent_s is not None:

@@ -5,7 +5,9 @@
                      ├─ for another node ─▶ the next hop
                      └─ for this node ─▶ Streams, a Replica, or the source's RemoteNodeProtocol ─▶ the core
 
-Messages never wait for a route. Without one, a call fails immediately and any other message is dropped.
+Messages never wait for a route. If there is no route, a call fails immediately and any other message is dropped.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -103,7 +105,10 @@ class Network:
         return link is None or link.backlog_bytes < self.options.stream_window_bytes
 
     def tick(self) -> None:
-        """Do the work that is due every second. Node sessions that the core has closed are recreated."""
+        """Do the work that is due every second.
+
+        If the core has closed the session that represents a remote node, a new session is created.
+        """
         self.members = {node: each for node, each in self.members.items() if not each.ended}
         self._find()
         self._meet()
@@ -161,7 +166,8 @@ class Network:
 
     def _direct(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         if frame.type == frames.COST_REQUEST:
-            # The response creates the neighbour's link. Two relays would wait forever for each other to list theirs.
+            # The neighbour adds this link to its routing table when it gets the response, so assume that it soon will.
+            # If relay waited for a heartbeat that lists the link, two relays would wait for each other forever.
             self.neighbours.confirm(link, self.home.now() + SETTLE_S)
             self.neighbours.write(link, self._own(Frame(frames.COST_ACK, frame.data, to=link.peer, ttl=1)))
         elif frame.type == frames.COST_ACK:
@@ -182,8 +188,8 @@ class Network:
     def _arrived(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         """Deliver a message addressed to this node.
 
-        If it is a bundle (a message with several recipients), also forward it to the others, with one copy per next
-        hop.
+        If the message has several recipients (a *bundle*), also forward it to the other recipients. Recipients that are
+        reached through the same neighbour share one copy.
         """
         me = self.options.node
         by_hop: dict[str, list[str]] = {}
@@ -254,7 +260,7 @@ class Network:
     def _meet(self) -> None:
         """Create a session for each reachable node.
 
-        This is separate from ``_find``, which the core may call in the middle of another operation.
+        ``_find`` cannot do this itself, because the core may call it in the middle of another operation.
         """
         for node in self.routes.hops:
             member = self._member(node)
@@ -264,8 +270,9 @@ class Network:
     def _beat(self, links: list[MajulaLinkProtocol]) -> None:
         """Send a cost request and a heartbeat on each link.
 
-        The heartbeat is empty until the neighbour has its own link to this node. Before that, it could not reach the
-        listed nodes, and a Majula node would search for a route to them forever.
+        A heartbeat normally lists the known links. A Majula node that learns of a node that it cannot reach searches
+        for a route forever. The neighbour cannot reach any node through relay until it has added this link to its own
+        routing table, so until then it is sent empty heartbeats.
         """
         unix_s, now_s = self.home.setting.wall(), self.home.now()
         known = self.routes.told(next(self._versions), rfc3339(unix_s), now_s)

@@ -6,6 +6,8 @@ Empty fields are omitted::
 
 In this module's functions, the ``here`` argument is relay's own Majula node ID. A package for another node is sent to
 the relay user that represents that node.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -94,7 +96,8 @@ def private(push: Message, here: str) -> bytes:
 def texts(args: Args, *keys: str, missing: str = "") -> list[str]:
     """Return the values of ``keys``, which must be non-empty strings.
 
-    Otherwise raise ``BadBody``, with ``missing`` as its message if given.
+    Raises ``BadBody`` if a value is missing, empty or not a string. ``missing``, if given, is used as the error
+    message.
     """
     found = [args.get(key) for key in keys]
     if not all(isinstance(each, str) and each for each in found):
@@ -121,7 +124,10 @@ def called(options: Majula, node: str, provider: str, function: str, args: Args,
 
 
 def error_in(result: object, here: str, node: str) -> str | None:
-    """Return the error that a result from ``node`` reports, or None. The key ``error`` counts only across a link."""
+    """Return the error that a result from ``node`` reports, or None.
+
+    A result with the key ``error`` is treated as a failure only if it comes from another node.
+    """
     return str(result["error"]) if node != here and isinstance(result, dict) and "error" in result else None
 
 

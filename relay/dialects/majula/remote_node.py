@@ -1,4 +1,4 @@
-"""Represents a remote Majula node, however many hops away, as a client of the core.
+"""Represents a remote Majula node as a client of the core. The node need not be a direct neighbour.
 
     From the node           To the core
     topic announcements     subscribe, unsubscribe
@@ -10,6 +10,8 @@
 
 An event from a Majula node is never forwarded to other Majula nodes, because the publishing node has already sent it to
 all its subscribers.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -40,7 +42,10 @@ if TYPE_CHECKING:
 
 NULL: Final = msgspec.Raw(b"null")
 EVERY_NODES: Final = (names.INIT, "raft")
-"""Providers whose functions concern one specific node. They can be called only by addressing that node's user."""
+"""The providers whose functions apply to one particular node.
+
+These functions are not registered as procedures. To call one, address the relay user that represents the node.
+"""
 OPENING: Final = "_"
 """The prefix of the ``init`` functions that make a node connect to an address or open a file."""
 NOT_FOUND: Final = "function not found or no callback registered"
@@ -306,7 +311,8 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
     def _send(self, frame: Frame) -> bool:
         """Send a message like ``Network.send``, but raise ``BadBody`` if it is too large.
 
-        Escaping can make a body seven times larger, which could overflow the link that all clients share.
+        JSON escaping can make a body seven times larger. An oversized message could overflow the link, which would
+        affect all clients that share it.
         """
         limit = self.setting.limits.frame_bytes_max
         if len(msgspec.json.encode(frame.data)) + ENVELOPE_BYTES > limit:

@@ -3,16 +3,17 @@
 Every link has a version number, which the node that owns the link keeps incrementing. A node's heartbeats list all the
 links that it knows.
 
-- A link is alive while its version keeps rising. Seeing the same version again proves nothing, because Majula nodes
-  repeat a dead node's links to each other forever.
+- A link is considered alive while its version keeps rising. It is not enough that heartbeats still list the link,
+  because Majula nodes keep passing a dead node's links to each other forever.
 
-- A dead link is remembered for as long as any node repeats it, so that it is not learned again.
+- A dead link is remembered for as long as any heartbeat lists it. Otherwise it would be mistaken for a new link.
 
 - Information about a neighbour's links is accepted only from that neighbour. If the neighbour omits a link, the link is
   removed immediately. If it reports a lower version, the neighbour has restarted.
 
-- After a distant node restarts, its old, higher versions hide the new ones for a while. A link is therefore also used
-  while its reverse direction is alive.
+- When a distant node restarts, its version numbers start again from a low value. They are ignored for a while, because
+  the old numbers were higher, so its links appear to be dead. A link is therefore also used if the link in the opposite
+  direction is alive.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ import msgspec
 from relay.dialects.majula.frames import Int64, is_node
 
 COST_MIN: Final = 1
-"""The minimum link cost in nanoseconds. Positive costs ensure that every hop brings a message closer."""
+"""The minimum link cost in nanoseconds. Positive costs ensure that each hop brings a message closer to its target."""
 CHANNEL_CHARACTERS_MAX: Final = 255
 
 
@@ -119,8 +120,8 @@ class Routes:
 
         This node's own links are given the version ``version``. ``time`` is the current time in RFC 3339 format.
 
-        A link is listed only if the other listed links lead to it, because a Majula node's route search never ends if
-        it knows of a node that it cannot reach.
+        A Majula node searches for a route forever if it learns of a node that it cannot reach. A link is therefore
+        listed only if it can be reached from this node through the other listed links.
         """
         edges = deque(Edge(self._me, node, cost, version, f"{self._me}-1") for node, cost in self.own.items())
         outgoing: dict[str, list[Edge]] = {}

@@ -10,6 +10,8 @@ Connection requests are mapped to relay's own signaling calls (see "Signaling" i
 
 As a result, a response reaches only the node that sent the request. The ``from`` field is always the sender's
 registered ID, whatever the sender puts there. UDP address discovery is in ``relay.dialects.majula.address_echo``.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -34,7 +36,10 @@ from relay.wire.message import Message
 from relay.wire.signaling import CallAccepted, CallInvite
 
 NAME: Final = SIGNALING
-"""The dialect's name. It is also the sessions' device, because a node may have the same ID as a client."""
+"""The name of this protocol, which is also used as the device name of its sessions.
+
+A Majula node may have the same ID as a client. The device name keeps their sessions from replacing each other.
+"""
 WAY: Final = "majula"
 SERVER: Final = "server"
 RESPONSE: Final = "kcp_connection_response"
@@ -42,9 +47,10 @@ REQUEST: Final = "request_kcp_connection"
 NOT_FOUND: Final = "target node not found"
 HEARTBEAT: Final = 1
 REGISTERED: Final = 2
-"""The sequence numbers of two pings that are sent to the core.
+"""The sequence number of the ping that is sent to the core for a registration. Heartbeats use another number.
 
-A heartbeat or a registration is answered when its ping is, which keeps that response in order with other output.
+The node's heartbeat or registration is answered only when the core has answered the ping. This keeps the response in
+order with the connection's other output.
 """
 
 Text = Annotated[str, Meta(max_length=255)]
@@ -95,7 +101,7 @@ Key = tuple[str, str | int]
 class Signaling(DialectProtocol):
     """The protocol state of one node's connection to the signaling server.
 
-    ``seen(realm, id, name)`` is called whenever the node proves to be alive. The core limits the number of pending
+    ``seen(realm, id, name)`` is called whenever the node shows that it is alive. The core limits the number of pending
     requests and invitations.
     """
 
@@ -247,7 +253,8 @@ class Signaling(DialectProtocol):
     def _signalled(self, push: Message) -> None:
         """Handle a signal or the end of a call.
 
-        Only the core can send names that start with $, and only for calls that this session takes part in.
+        These messages can be trusted. Their names start with ``$``, so only the core can send them, and it does so only
+        for calls that this session takes part in.
         """
         assert self._me is not None
         call, _, text = push.body.partition(b" ")

@@ -20,7 +20,8 @@ from relay.wire.message import Message
 SILENCE_S: Final = 25.0
 """The silence timeout of a response.
 
-The core pings an idle response after three fifths of this time, which matches Majula's interval of 15 seconds.
+The core sends a keep-alive on an idle response after three fifths of this time. That is 15 seconds, the same interval
+as Majula uses.
 """
 
 

@@ -1,6 +1,6 @@
 """Reliable byte streams for Majula's tunnels and file transfers, without I/O.
 
-A stream has a ``Stub`` on each of its two nodes::
+Majula calls each end of a stream a *stub*. Each of the two stubs has its own ID::
 
     StreamEndpoint ──write──▶ Stub ── FRPData seq ──▶
     StreamEndpoint ◀──data─── Stub ── FRPAck ──▶
@@ -10,13 +10,15 @@ retransmitted. Received data is acknowledged only once the endpoint has consumed
 messages in flight, however slow the receiver is. relay therefore drops data that exceeds its window, and requests it
 again later (FRPResendRequest).
 
-FRPClose carries a stub ID, which Majula handles inconsistently: it sends the ID of the sending stub, but on receipt
-expects the ID of the receiving stub. relay therefore sends the receiving stub's ID, and accepts either. relay's IDs are
-random, so the two cannot be confused.
+The FRPClose message carries one stub ID, and Majula is inconsistent about which. When Majula sends the message, it uses
+the ID of its own stub (the sender's ID). When it receives the message, it also expects the ID of its own stub (the
+receiver's ID). relay therefore sends the receiver's ID, and accepts either ID. relay's stub IDs are random, so they
+cannot be confused with the other side's.
 
-relay sends its close after all data is acknowledged, so a close with the receiver's ID takes effect at once. Majula's
-close can overtake its data, or belong to an earlier connection with the same ID. A close with the sender's ID therefore
-takes effect only once the stream has been idle for ``CLOSE_IDLE_S``.
+An FRPClose with the receiver's ID comes from another relay, which sends it only after all its data has been
+acknowledged. It therefore takes effect at once. An FRPClose with the sender's ID comes from Majula. It can overtake the
+data, or belong to an earlier connection with the same ID, so it takes effect only once the stream has been idle for
+``CLOSE_IDLE_S``.
 """
 
 from __future__ import annotations
@@ -84,7 +86,8 @@ class Stub:
 
     Attributes:
         peer: The ID of the remote stub, or "" until it is known.
-        quiet_s: Seconds since the remote node last responded, or since it began to owe an acknowledgement.
+        quiet_s: Seconds since the remote node last responded. It is also reset when relay starts waiting for an
+            acknowledgement.
     """
 
     def __init__(self, network: Network, id_: str, node: str, peer: str, end: StreamEndpoint) -> None:
@@ -106,7 +109,10 @@ class Stub:
         self._received = self._highest = 0
         self._asked: set[int] = set()
         self._fitting = 1
-        """How many messages of the most recent size fit in the window. Limits retransmission requests."""
+        """How many messages fit in the window, assuming that they have the size of the most recent one.
+
+        At most this many missing messages are requested at a time.
+        """
         self._paused = self._peer_closing = self._peer_closed = False
 
     # --- for the endpoint -------------------------------------------------------------------------------------------
@@ -160,7 +166,10 @@ class Stub:
                 self._stuck = False
 
     def peer_closing(self) -> None:
-        """Handle a close that more data may follow. The stream stays usable until it is idle."""
+        """Handle Majula's close message, which may arrive before the last data.
+
+        The stream stays open until it is idle.
+        """
         if not self._peer_closing:
             self._peer_closing, self.quiet_s = True, 0
 

@@ -23,7 +23,10 @@ if TYPE_CHECKING:
     from relay.dialects.mqtt.codec import Properties
 
 ERROR: Final = "error"
-"""The user property that names the error. The payload then holds the error message."""
+"""The name of the MQTT user property that holds the error's name if a call fails.
+
+The payload then holds the error message.
+"""
 
 
 class RequestResponse:

@@ -189,8 +189,10 @@ PROPERTIES: Final[dict[int, tuple[Callable[[Reader], Any], str]]] = {
     # Only a server sends these.
     **dict.fromkeys((ASSIGNED_ID, KEEP_ALIVE, RESPONSES, 28, 36, 37, 40, 41, 42), (Reader.rest, "")),
 }
-"""The reader for each property, and the packets in which a client may send it: C CONNECT, P PUBLISH, W will, S
-SUBSCRIBE, U UNSUBSCRIBE, A the four acknowledgements, D DISCONNECT, X AUTH.
+"""Maps each property to the function that reads it, and to letters for the packets in which a client may send it.
+
+The letters are C (CONNECT), P (PUBLISH), W (the will), S (SUBSCRIBE), U (UNSUBSCRIBE), A (the four acknowledgements), D
+(DISCONNECT) and X (AUTH).
 """
 
 # --- writing ------------------------------------------------------------------------------------------------------

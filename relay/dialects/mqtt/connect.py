@@ -31,7 +31,7 @@ FOR_EVER: Final = 0xFFFF_FFFF
 TOKEN: Final = "relay-token"
 """The authentication method that lets a client refresh its JSON Web Token without reconnecting."""
 BRIDGE_STATE: Final = "$SYS/broker/connection/"
-"""The prefix of the topics on which a Mosquitto bridge reports its state, including in its will."""
+"""The prefix of the topics on which a Mosquitto bridge reports its state. The bridge's will message uses one too."""
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
 
 
@@ -160,7 +160,7 @@ class PreConnackBuffer:
         return False
 
     def overflow(self) -> None:
-        """Do nothing. Output before CONNACK is bounded by the amount of input read."""
+        """Do nothing. This buffer cannot overflow, because it holds only responses to the limited input read so far."""
 
     def disconnect(self, reason: int, text: str) -> None:
         """Close the connection."""

@@ -9,8 +9,8 @@ class PacketFramer:
     """An incremental packet splitter.
 
     Call ``feed`` with incoming bytes, then ``next`` until it returns None. The offsets that it returns refer to
-    ``data``. The chunks of an incomplete packet are collected in ``pieces`` and joined only once. It needs at least
-    ``missing`` more bytes.
+    ``data``. The chunks of an incomplete packet are collected in ``pieces`` and joined only once. ``missing`` is the
+    minimum number of bytes that the incomplete packet still needs.
     """
 
     __slots__ = ("_at", "data", "missing", "pieces")

@@ -8,10 +8,13 @@ A packet is acknowledged once the core has accepted it, which for a durable chan
 Acknowledgements are sent in packet order. A QoS 2 message is forwarded immediately, and its packet ID is remembered
 until PUBREL to detect duplicates.
 
-MQTT 5 reports a failure in the acknowledgement. MQTT 3 cannot, so the failure decides what happens:
+MQTT 5 reports a failure in the acknowledgement. MQTT 3 has no way to report one, so the behaviour depends on the kind
+of failure:
 
     temporary, or the outcome is unknown    the connection closes without an acknowledgement, and the client resends
-    permanent                               the packet is acknowledged and dropped, or the client would resend forever
+    permanent                               the packet is acknowledged and dropped, so that the client stops resending
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ if TYPE_CHECKING:
 QUICK_LEVELS: Final = 10
 """Topics with more levels are not cached, so they are validated every time."""
 MAYBE_JSON: Final = (b"", b"{", b"[")
-"""The first bytes of payloads that cannot be assumed to be plain text."""
+"""A payload that is empty or starts with one of these bytes cannot be assumed to be plain text."""
 CHANNELS_BY_TOPIC: Final[dict[bytes, str]] = {}
 """A cache of channel names by recently published topic."""
 
@@ -60,8 +63,10 @@ class InboundPublishes:
         self.calls = RequestResponse(options.procedures)
         self._aliases: dict[int, str] = {}
         self._asked: dict[int, tuple[int, int, bytes | None]] = {}
-        """Pending publications in order, by sequence number: the QoS, the packet ID, and the acknowledgement if it is
-        waiting for earlier ones.
+        """The publications that have not been acknowledged yet, in order, keyed by sequence number.
+
+        Each value holds the QoS, the packet ID and the acknowledgement packet. The latter is None until the core has
+        answered. It is stored here while earlier publications are still unacknowledged.
         """
 
     def plain(self, first: int, data: bytes, start: int, end: int) -> Message | None:
@@ -151,7 +156,7 @@ class InboundPublishes:
         """Handle the core's response to a publication. Return False if ``reply`` belongs to another request."""
         seq = reply.seq
         if seq not in self._asked:
-            # Sent on an earlier connection. The client will resend it, and is acknowledged then.
+            # Sent on an earlier connection. The client will resend it, and gets the acknowledgement then.
             for id_, asked in self.session_state.taken.items():
                 if asked == seq:
                     self._took(id_, reply.kind != kinds.ERROR)
@@ -208,7 +213,7 @@ class InboundPublishes:
     def _force_resend(self, seq: int, error: Message) -> None:
         """Disconnect an MQTT 3 client, so that it resends the message after reconnecting.
 
-        The request stays pending, which withholds the acknowledgements of later packets too.
+        The request stays pending. Acknowledgements are sent in order, so later packets are not acknowledged either.
         """
         qos, id_, _ = self._asked[seq]
         if qos == 2:

@@ -4,10 +4,12 @@
     QoS 1   PUBLISH n ─▶  PUBACK n ◀                            then packet ID n is free
     QoS 2   PUBLISH n ─▶  PUBREC n ◀  PUBREL n ─▶  PUBCOMP n ◀  then packet ID n is free
 
-A message is retransmitted only after a reconnect: with the same packet ID and DUP, or as PUBREL if PUBREC had arrived.
-QoS 1 and 2 messages are queued once the client's Receive Maximum or ``mqtt.in_flight_bytes_max`` is reached.
+A message is retransmitted only after a reconnect, with the same packet ID and the DUP flag. If the client had already
+sent PUBREC, only PUBREL is retransmitted. QoS 1 and 2 messages are queued once the client's Receive Maximum or
+``mqtt.in_flight_bytes_max`` is reached.
 
-Replays and messages from that queue are paced by the window, so they do not count towards the slow-consumer limit.
+Messages from that queue, and replayed messages, are sent only as fast as the client acknowledges them. They therefore
+do not count towards the limit at which a client is treated as a slow consumer.
 """
 
 from __future__ import annotations
@@ -116,9 +118,9 @@ class OutboundPublishes:
         return found[0] == self.welcome.session or found[1:] == (self.welcome.user, self.welcome.device)
 
     def _as_others(self, grant: DeliveryOptions) -> bool:
-        """Return whether this client can use the frames shared with other clients.
+        """Return whether this client can be sent the same encoded packets as other clients.
 
-        It can if messages sent with the delivery options ``grant`` need no per-client encoding or bookkeeping.
+        That is possible if messages with the delivery options ``grant`` need no per-client encoding or bookkeeping.
         """
         return not (self.counts or grant.numbers or grant.others) and self.bytes_max == PACKET_BYTES_MAX
 

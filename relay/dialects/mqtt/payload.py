@@ -10,8 +10,9 @@
     other properties  the metadata ``mqtt.payload_format`` (0 or 1), ``mqtt.declared``,
                       ``mqtt.response_topic`` and ``mqtt.correlation`` (base64)
 
-If user property names repeat or are reserved, ``mqtt.user_properties`` holds the complete list as JSON. The user
-properties ``traceparent`` and ``tracestate`` also set the message fields of the same names.
+Metadata cannot represent a user property whose name is reserved or occurs twice. In that case, the metadata key
+``mqtt.user_properties`` holds the complete list of user properties as JSON. The user properties ``traceparent`` and
+``tracestate`` also set the message fields of the same names.
 """
 
 from __future__ import annotations
@@ -119,7 +120,7 @@ def properties_of(metadata: dict[str, str]) -> Properties:
 
 
 class EncodedPublish(SharedEncoding):
-    """An outgoing message. Its shared QoS 0 frames are cached by MQTT protocol level."""
+    """An outgoing message. Its QoS 0 packet is encoded once for each MQTT version, and shared by all clients."""
 
     _tail: bytes | None = None
     _properties: bytes | None = None

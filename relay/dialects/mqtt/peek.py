@@ -20,7 +20,8 @@ PEEK_BYTES_MAX: Final = 65_536
 def outlives(data: bytes) -> bool | None:
     """Return whether the connection needs a persistent session, or None if more data is needed to tell.
 
-    It does if it resumes an earlier session, or if its session is to outlive the connection.
+    A persistent session is needed if the client asks to resume an earlier session, or asks for its session to be kept
+    after it disconnects.
     """
     frames = PacketFramer()
     frames.feed(data)

@@ -4,6 +4,8 @@
 
 An invalid packet closes the connection in any state. Packets that the client sends before it receives CONNACK stay in
 order, because the core buffers them.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations

@@ -1,11 +1,13 @@
-"""Idempotency keys that let a history store a resent QoS 2 message only once.
+"""Generates idempotency keys, so that a QoS 2 message is stored only once even if the client resends it.
 
-A stored message and the session's record of its packet ID are separate writes. If the first succeeds and the second
-does not, or the outcome of the first is unknown, the client resends a message that the session does not recognize. The
-history recognizes it by its key instead.
+Normally, the session recognizes a resent message by its packet ID. However, storing the message in the channel's
+history and recording its packet ID in the session are two separate writes. The message may be stored although its ID is
+never recorded, either because the second write fails or because the outcome of the first is unknown. When the client
+then resends the message, the history recognizes it by its idempotency key.
 
-A key must stay the same while the client resends one message, and change before the client reuses the packet ID. It
-therefore includes a count of the ID's completed uses, which is stored before PUBCOMP is sent.
+A key must stay the same while the client resends one message, and change before the client reuses the packet ID. The
+key therefore includes a counter of how often the packet ID has been used before. The counter is incremented and stored
+before PUBCOMP is sent.
 """
 
 from __future__ import annotations
@@ -15,9 +17,10 @@ import zlib
 from typing import Final
 
 COUNTERS: Final = 1024
-"""Packet IDs that differ by a multiple of this share a counter, which bounds the state.
+"""The number of counters per session. Packet IDs that differ by a multiple of this number use the same counter.
 
-If two such IDs are in flight at once, a resent message may get a new key. Two messages never get the same one.
+If two such IDs are in flight at once, a resent message may get a new key. Two different messages never get the same
+key.
 """
 _COUNTS: Final = struct.Struct(f"<{COUNTERS}I")
 

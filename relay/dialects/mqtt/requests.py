@@ -2,6 +2,8 @@
 
 A packet may turn into several requests to the core, and is acknowledged once they have all been answered. A
 subscription is active from the moment its packet arrives, so messages may precede SUBACK (MQTT 5 section 3.8.4).
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ class PendingRequest(msgspec.Struct, frozen=True):
         name: The channel or pattern.
         answer: The acknowledgement that the request contributes to.
         place: The index of its reason code in that acknowledgement.
-        filter: The topic filter whose outcome it decides, or "" if none.
+        filter: The topic filter that is rejected if this request fails, or "" if a failure affects no filter.
     """
 
     name: str
@@ -120,8 +122,8 @@ class SubscribeHandler:
     def _wanted(self, packet: Subscribe, answer: PendingAck, identity: Any) -> Iterator[PendingRequest]:
         """Record the packet's subscriptions, and yield a request for each relay pattern that they map to.
 
-        A topic filter can map to two patterns, and only the first decides whether it succeeds. For example, ``a/#``
-        succeeds even if access to the parent topic ``a`` is denied.
+        A topic filter can map to two patterns. For example, ``a/#`` maps to ``a.**`` and ``a``. Only the first pattern
+        decides whether the subscription succeeds, so ``a/#`` is accepted even if access to ``a`` is denied.
         """
         for place, request in enumerate(packet.requests):
             try:
@@ -223,7 +225,8 @@ class SubscribeHandler:
 def _readable_part(wanted: TopicFilter, identity: Any) -> TopicFilter:
     """Narrow a wildcard filter to the channels that the client may read, so that ``#`` works for every user.
 
-    The core still authorizes each resulting pattern. If nothing is readable, the filter is unchanged and is denied.
+    The core still authorizes each resulting pattern. If the client may read none of the matching channels, the filter
+    is returned unchanged, and the core will deny it.
     """
     if wanted.shared or wanted.asks[0].startswith(OWN):
         return wanted

@@ -2,6 +2,8 @@
 
 The state survives reconnects. If the node has a store, it also survives restarts. A "session frame" is a message from
 the core that is counted, so that it can be replayed when the client resumes.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -24,12 +26,15 @@ Waiting = tuple[EncodedPublish, int, bytes]
 
 SUBSCRIPTIONS: Final = "subscriptions"
 PACKETS: Final = "packets"
-"""The names of the stored parts, in addition to the window's."""
+"""The state is stored as several named parts. ``SUBSCRIPTIONS`` and ``PACKETS`` name two that are always present."""
 KEYS: Final = "keys"
 NARROWED: Final = "narrowed"
-"""Optional parts: the state of ``PublishKeys``, and the patterns of filters that were narrowed to the permissions."""
+"""The name of an optional part, which records how wildcard filters were narrowed to the channels the client may read.
+
+``KEYS`` names another optional part, which holds the state of ``PublishKeys``.
+"""
 ASKED: Final = "asked"
-"""An extra part that is included only when the session migrates to another node."""
+"""The name of the part that holds pending requests. It is included only when the session migrates to another node."""
 
 _decode_subscriptions: Final = msgspec.msgpack.Decoder(list[tuple[SubscriptionRequest, int]]).decode
 _asked: Final = msgspec.msgpack.Decoder(tuple[int, dict[int, int]]).decode
@@ -44,8 +49,8 @@ class MqttSessionState:
     Attributes:
         window: Outgoing messages that await acknowledgement.
         exact: For each outgoing QoS 2 packet ID, whether the client has sent PUBREC.
-        taken: For each incoming QoS 2 packet ID that awaits PUBREL, the sequence number of its request to the core, or
-            0 once that is answered.
+        taken: The packet IDs of incoming QoS 2 messages that await PUBREL. Each maps to the sequence number of the
+            request to the core, or to 0 once the core has answered.
         asked: The sequence number of the most recent request to the core.
         shared: In-flight QoS 1 messages of shared subscriptions, by packet ID.
         answers: The prefix of the response topics that only this client may subscribe to, or "".
@@ -65,7 +70,10 @@ class MqttSessionState:
 
     @property
     def received(self) -> int:
-        """The number of session frames before the first unacknowledged one. A resume replays the frames after them."""
+        """The number of session frames before the first unacknowledged one.
+
+        When the client resumes its session, the replay starts with that unacknowledged frame.
+        """
         return self.window.received
 
     @property

@@ -1,8 +1,11 @@
 """Matches topics against one MQTT client's subscriptions, to decide how each message is delivered.
 
-The core stores each name or pattern once per session. It delivers a message only once, even if several of them match.
-This module stores the MQTT-specific subscription options. A message that matches several topic filters is sent once,
-with the highest QoS among them and all their subscription identifiers.
+Each topic filter is translated to relay names or patterns, to which the session subscribes in the core. The core knows
+nothing about MQTT, and passes a message to the session only once, even if several patterns match. This module therefore
+keeps the MQTT-specific options of each subscription. A message that matches several topic filters is sent once, with
+the highest QoS among them and all their subscription identifiers.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -36,8 +39,9 @@ class DeliveryOptions(msgspec.Struct, frozen=True):
 
     Attributes:
         numbers: The subscription identifiers, encoded as properties.
-        others: Whether a subscription has No Local set, so that these options apply only to other clients' messages.
-        own: In that case, the options for the client's own messages, or None to drop them.
+        others: Whether any of the subscriptions has No Local set. If so, these options apply only to messages from
+            other clients.
+        own: If ``others`` is true, the options for the client's own messages, or None to drop those messages.
     """
 
     qos: int

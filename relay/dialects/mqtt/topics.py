@@ -67,7 +67,7 @@ class TopicFilter(msgspec.Struct, frozen=True):
     narrowed: bool = False
 
     def narrowed_to(self, asks: tuple[str, ...]) -> TopicFilter:
-        """Return this filter with other names to subscribe to, or unchanged if ``asks`` is empty."""
+        """Return a copy of this filter that subscribes to the names ``asks``. If ``asks`` is empty, return ``self``."""
         return msgspec.structs.replace(self, asks=asks, narrowed=True) if asks else self
 
     @property

@@ -11,12 +11,13 @@ Numbers are big-endian::
     5          none    u8 length, base 36     u8              JSON in meta                u16
     6 and 7    none    u8 length, base 36     u8              u16 length, query string    u16
 
-erpc's JSON protocol (``JSON``) has the same pipe, but its size does not count the size field, and its content is::
+erpc's JSON protocol (``JSON``) starts with the same list of filters. Its size field does not include its own four
+bytes, and the filtered content is a JSON object::
 
     {"seq":1,"mtype":1,"serviceMethod":"/a","status":"code=0","meta":"","bodyCodec":106,"body":"…"}
 
-The list of filters is called the pipe, and is applied from the last ID to the first. ``g`` is gzip, whose stream
-version 3 leaves unterminated, and ``m`` appends an MD5 checksum.
+The list of filters is called the *pipe*. The filters are applied from the last ID to the first. The filter ``m``
+appends an MD5 checksum. The filter ``g`` is gzip; Teleport 3 does not terminate the gzip stream.
 """
 
 from __future__ import annotations
@@ -139,7 +140,10 @@ class _JsonHeader(msgspec.Struct, rename="camel"):
 
 
 class Oversized(FrameTooLarge):
-    """A frame unpacks to more than the limit. ``frame`` has its header, so that only this message need fail."""
+    """Raised if a frame exceeds the size limit after decompression.
+
+    ``frame`` holds the frame's header, so that the caller can reject this one message and keep the connection.
+    """
 
     def __init__(self, text: str, frame: Frame) -> None:
         super().__init__(text)
@@ -163,7 +167,7 @@ def read(version: Version, data: bytes, bytes_max: int) -> Frame:
     """Decode one size-prefixed frame, decompressing at most ``bytes_max`` bytes.
 
     Raises:
-        Oversized: If the frame has a valid header but unpacks to more.
+        Oversized: If the frame has a valid header but decompresses to more than ``bytes_max``.
         RemoteProtocolError: If it is invalid.
     """
     pipe, data, whole = _unpiped(version, data, bytes_max)
@@ -245,7 +249,11 @@ def write(version: Version, frame: Frame) -> bytes:
 
 
 def _json_content(frame: Frame) -> bytes:
-    """Encode the content of a JSON frame. erpc's reader, unlike its writer, expects all of JSON's escapes."""
+    """Encode the content of a JSON frame.
+
+    The content is fully escaped. erpc requires that when it reads a frame, although it does not do so when it writes
+    one.
+    """
     status, meta = _status_query(frame.status).decode(), _query(frame.meta or {}).decode()
     head = msgspec.json.encode(_JsonHeader(int(frame.seq), frame.type, frame.route, status, meta, frame.codec))
     body = _SPECIAL.sub(lambda found: b"\\" + found[0] if found[0] >= b" " else b"\\u%04x" % found[0][0], frame.body)
@@ -318,7 +326,8 @@ def _unpiped(version: Version, data: bytes, bytes_max: int) -> tuple[bytes, byte
     """Undo a frame's filters.
 
     Returns:
-        The filters' IDs, the unfiltered content, and whether that is complete. It is cut off after ``bytes_max``.
+        The filter IDs, the unfiltered content, and whether the content is complete. Content beyond ``bytes_max`` is cut
+        off.
     """
     if not data.startswith(version.mark, SIZE_BYTES):
         raise RemoteProtocolError("the frame's Teleport version does not match teleport.version")

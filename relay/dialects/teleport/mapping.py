@@ -36,7 +36,7 @@ STATUSES: Final = {
     for error in some
 }
 ERRORS: Final = {status.code: code for code, status in reversed(STATUSES.items())}
-"""Maps each status code back to the first error that ``STATUSES`` lists for it."""
+"""Maps each status code to a relay error. If several errors in ``STATUSES`` share a code, the first is used."""
 CAUSE_CHARACTERS_MAX: Final = 1000
 APPLICATION_CODE_MAX: Final = 2**31 - 1
 ROUTE_CHARACTERS_MAX: Final = 256

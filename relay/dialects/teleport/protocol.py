@@ -10,6 +10,8 @@
     AUTH_CALL                                the hello, if the listener requires authentication
 
 Pushes and events are sent to the peer as PUSH.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         self._options = setting.listener.teleport
         self._version = frames.JSON if self._options.protocol == "json" else frames.VERSIONS.get(self._options.version)
         self._uncounted = SIZE_BYTES if self._version is frames.JSON else 0
-        """The number of bytes of a frame that its size field does not count."""
+        """The number of bytes to add to the value of a frame's size field to get the frame's total size."""
         self._hello_sent = False
         self._login: Frame | None = None
         """The pending AUTH_CALL."""

@@ -39,15 +39,16 @@ class Broker:
     is about to receive its own publication as an EVENT, the broker sends PUBLISHED first, without waiting for the
     core's reply.
 
-    A client without pattern subscriptions receives events that are encoded once for all clients
-    (``DialectProtocol.ready``).
+    If a client has no pattern subscriptions, its EVENT messages are identical to those of other clients. They are then
+    encoded once and shared (``DialectProtocol.ready``).
 
     Attributes:
         topics: The client's subscriptions.
         revocable: Whether the client supports subscription revocation.
-        _unanswered: The sequence numbers of unacknowledged publications that will be echoed, by publication ID.
-        _unshared: Topics that temporarily do not use pre-encoded events, because the next event may be the client's own
-            publication, which must be preceded by PUBLISHED.
+        _unanswered: The sequence numbers of the publications that the client will receive as its own events and that
+            have not been acknowledged yet, by publication ID.
+        _unshared: Topics that temporarily do not use shared events. The next event on such a topic may be the client's
+            own publication, and the broker must then send PUBLISHED first.
         _retained: Maps a channel name or pattern to the newest subscription that requested its retained events.
             Several WAMP subscriptions can translate to the same name.
     """
@@ -224,7 +225,7 @@ class Broker:
 def history_id_of(message: Message) -> int:
     """Derive a publication ID from a position in a channel's history. Return 0 if there is no history.
 
-    The ID holds the offset, and as many bits of the history's epoch as fit.
+    The ID holds the publication's offset. Its remaining bits come from a hash of the history's ID (epoch).
     """
     offset = message.get(kinds.OFFSET, 0)
     return (number(message.get(kinds.EPOCH, "")) % EPOCHS * OFFSETS + offset % OFFSETS) if offset else 0
@@ -252,9 +253,10 @@ def audience_of(options: PublishOptions) -> Audience | None:
 def _by_role(wanted: bool, roles: Iterable[str]) -> AudienceList:
     """Build an audience list that selects subscribers by authentication role.
 
-    The list includes ``roles`` if ``wanted`` is true, and excludes them otherwise. If ``roles`` contains nothing but
-    ``user`` and ``anonymous``, the list matches on whether a session has a user (``KNOWN``), because nodes running
-    older versions cannot match on roles.
+    The list includes ``roles`` if ``wanted`` is true, and excludes them otherwise.
+
+    Nodes that run older versions of relay cannot filter by role. If ``roles`` contains only ``user`` and ``anonymous``,
+    the list therefore uses the equivalent ``KNOWN`` filter, which checks whether a session is logged in.
     """
     common = {USER: True, ANONYMOUS: False}
     if common.keys() >= set(roles):

@@ -15,11 +15,11 @@ import cbor2
 SELF_DESCRIBED: Final = 55799
 """The optional marker at the start of a CBOR document."""
 SCALAR_TAGS: Final = frozenset((0, 1, 2, 3, 37))
-"""Timestamps, large integers and UUIDs, which are cheap to interpret if their content is a short scalar."""
+"""The tags for timestamps, large integers and UUIDs. They are cheap to interpret if their content is a short scalar."""
 SCALAR_BYTES_MAX: Final = 512
 DECIMAL: Final = 4
 REFERENCE_TAGS: Final = frozenset((25, 29))
-"""References to an earlier string or value, which can expand exponentially."""
+"""The tags that refer to an earlier string or value. Resolving them can make the data grow exponentially."""
 
 
 class _OpaqueTags(dict[int, Callable[..., Any]]):
@@ -40,7 +40,7 @@ def loads(data: bytes) -> Any:
 
 
 def untagged(tagged: cbor2.CBORTag) -> Any:
-    """Return the value that ``tagged`` stands for, or its content if the tag is not known or not used correctly.
+    """Return the value that ``tagged`` represents. If the tag is unknown or misused, return the content as it is.
 
     Raises ``ValueError`` for a reference.
     """

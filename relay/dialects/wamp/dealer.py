@@ -26,7 +26,7 @@ NO_YIELD_OPTIONS: Final = YieldOptions()
 PROGRESS: Final = "wamp.progress"
 """The metadata key that marks a call whose caller accepts progressive results."""
 SHORT_MS: Final = 100
-"""A timeout below this was probably meant in seconds, and triggers a warning."""
+"""A call timeout below this many milliseconds triggers a warning, because the client probably meant seconds."""
 INVOCATION: Final = 68
 KILL: Final = "kill"
 KILL_NO_WAIT: Final = "killnowait"
@@ -46,8 +46,8 @@ class Dealer:
         interruptible: Whether the client accepts INTERRUPT.
         revocable: Whether the client supports registration revocation.
         takes_parts: Whether the client accepts progressive invocations.
-        discards_cancelled: Whether the client discards a call when cancelling it, and treats a later response as a
-            protocol violation, as autobahn-js does.
+        discards_cancelled: Whether the client forgets a call as soon as it cancels it, as autobahn-js does. Such a
+            client treats a later response as a protocol violation.
         _parts: Maps the request ID of each progressive call to its sequence number and procedure name. An entry
             remains until the last part arrives, so that late parts of a finished call can be dropped.
     """

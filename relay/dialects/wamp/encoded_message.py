@@ -18,7 +18,7 @@ from relay.wire.message import Message
 
 MESSAGE: Final = 1
 FRAME: Final = 2
-"""The framings of shared events: a bare WebSocket message, or a RawSocket frame."""
+"""Selects a RawSocket frame as the form of a shared event. ``MESSAGE`` selects a bare WebSocket message."""
 
 
 class PublicationIds:
@@ -94,7 +94,7 @@ class EncodedMessage(SharedEncoding):
 
     def details(self, role: str) -> dict[str, Any]:
         """Build the details: the sender's identity if it is disclosed, and any passthru options."""
-        # Fast path: without metadata there is neither.
+        # Fast path: a message without metadata discloses no sender and has no passthru options.
         if kinds.METADATA not in (self.message.fields or ()):
             return {}
         found: dict[str, Any] = dict(self.sealed)

@@ -1,4 +1,7 @@
-"""The WAMP opening handshake: selects the realm and authentication method, and builds the login for the core."""
+"""The WAMP opening handshake: selects the realm and authentication method, and builds the login for the core.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class HandshakeAborted(Exception):
 class ClientFeatures(msgspec.Struct, frozen=True):
     """The optional features that a client supports, and whether the client is Autobahn.
 
-    Autobahn sends no agent name by which it could be identified.
+    Autobahn sends no agent name, so it is recognized by the features that it announces.
     """
 
     interruptible: bool = False

@@ -81,8 +81,8 @@ def beginning_of(each: MatchEntry) -> Fields | None:
 class MatchTable:
     """One client's subscriptions or registrations.
 
-    ``exact`` holds the exact-match entries by name, and ``patterns`` holds the others by ID. An entry that the core has
-    not confirmed yet matches nothing, but already counts against the pattern limit.
+    ``exact`` holds the exact-match entries by name, and ``patterns`` holds the others by ID. Until the core has
+    confirmed an entry, the entry matches no messages, but it does count towards the limit on patterns.
     """
 
     __slots__ = ("_expected", "_ids", "exact", "patterns")
@@ -149,7 +149,10 @@ class MatchTable:
         return found
 
     def best_for(self, name: str) -> MatchEntry | None:
-        """Return the best match for a call: an exact match, then the longest prefix, then the narrowest wildcard."""
+        """Return the registration that best matches a call to ``name``, or None.
+
+        An exact match is preferred, then the longest prefix, and then the most specific wildcard pattern.
+        """
         exact = self.exact.get(name)
         if exact is not None or not self.patterns:
             return exact

@@ -1,8 +1,10 @@
 """Carries a MessagePack or CBOR payload unchanged to the receivers that use the same serializer.
 
-The body of a WAMP message is always JSON, which every protocol can deliver. If the conversion to JSON changed a value,
-the original args and kwargs accompany the body as the metadata ``wamp.msgpack`` or ``wamp.cbor``, so that they also
-reach other nodes and histories. An original that is too large for metadata travels in a field that stays on this node.
+The body of a WAMP message is always JSON, which every protocol can deliver. Some MessagePack and CBOR values do not
+survive the conversion to JSON. In that case, the args and kwargs as the client sent them (the *original*) are attached
+to the message as the metadata ``wamp.msgpack`` or ``wamp.cbor``. Metadata also reaches other nodes and is stored in
+histories. An original that is too large for metadata is put in an internal field instead, and is available only on this
+node.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from relay.wire import kinds
 from relay.wire.message import Fields, Message
 
 METADATA_BYTES_MAX: Final = 32_768
-"""The most that an original adds to the metadata, whatever ``limits.metadata_bytes_max`` allows."""
+"""The maximum size of an original payload in the metadata, even if ``limits.metadata_bytes_max`` allows more."""
 RESERVED_BYTES: Final = 512
 """The part of ``limits.metadata_bytes_max`` that is left for the message's other fields."""
 
@@ -33,10 +35,11 @@ def attached(fields: Fields | None, form: Serializer, original: bytes, metadata_
 
 
 def tail_of(form: Serializer, message: Message, parts: payload.Parts | None = None) -> Tail | None:
-    """Return the original args and kwargs of ``message`` if they are in ``form``, or else None.
+    """Return the original args and kwargs of ``message`` if the sender used the serializer ``form``, or else None.
 
-    The original is used only if it converts to the message's body, or to ``parts`` if they are given. A hook may have
-    replaced the body, and any client can set metadata.
+    The original cannot simply be trusted, because a hook may have replaced the body, and any client can set metadata.
+    It is therefore converted to JSON, and used only if the result equals the message's body. If ``parts`` is given, the
+    result is compared with that instead.
     """
     if not isinstance(form, MsgPackSerializer):
         return None

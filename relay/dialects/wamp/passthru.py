@@ -7,6 +7,8 @@ Such payloads are often encrypted. They are forwarded together with the options 
     ``enc_…``  the binary itself               payload_transparency     autobahn-python
 
 In the core, the options become metadata such as ``wamp.ppt_scheme``, which relay's native clients can also see.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations

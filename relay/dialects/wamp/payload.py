@@ -5,8 +5,8 @@
     one arg, no kwargs      that value, as other protocols expect it       json, or raw for bytes
     anything else           ``{"args": […], "kwargs": {…}}``               wamp
 
-This module works on JSON; ``serializers`` converts the other formats. In JSON, bytes are a string of U+0000 followed by
-base64.
+This module works on JSON; ``serializers`` converts the other formats. WAMP represents bytes in JSON as a string that
+consists of U+0000 followed by base64.
 """
 
 from __future__ import annotations
@@ -101,8 +101,8 @@ def unpack(message: Message) -> Parts:
 def written(value: Any) -> Any:
     """Convert a decoded MessagePack or CBOR ``value`` to one that can be encoded as WAMP's JSON.
 
-    Text that starts with U+0000 becomes bytes, because a JSON client would try to decode it as base64. Values that have
-    no equivalent become null.
+    A JSON client would take a string that starts with U+0000 for base64 data, and try to decode it. Such a string is
+    therefore sent as bytes. Values that have no equivalent become null.
     """
     if isinstance(value, str):
         return written(value.encode()) if value.startswith("\0") else value
@@ -125,7 +125,7 @@ def _key(key: Any) -> Any:
         return key
     value = msgspec.to_builtins(written(key))
     if isinstance(value, list | dict):
-        # Each level of keys within keys would double the escapes in the text, so it does not keep its quotes.
+        # Keys can be nested in keys, and each level would double the escapes. Replace quotes and backslashes.
         return msgspec.json.encode(value).decode().replace('"', "'").replace("\\", "/")
     return value if isinstance(value, str) else msgspec.json.encode(value).decode()
 

@@ -52,7 +52,8 @@ class WampProtocol(DialectProtocol):
 
     Attributes:
         session_state: The session state, if the client can resume its session.
-        common: The framing of events that this client shares with others (``MESSAGE`` or ``FRAME``), or 0.
+        common: The form in which this client can receive events that were encoded once for all clients (``MESSAGE`` or
+            ``FRAME``), or 0 if it cannot.
     """
 
     declines = True
@@ -64,7 +65,7 @@ class WampProtocol(DialectProtocol):
     """Whether pings are WAMP messages instead of the transport's."""
 
     def __init_subclass__(cls) -> None:
-        """Give subclasses that inherit ``encode`` the same encoding number, so that they share encoded messages."""
+        """Let a subclass that inherits ``encode`` keep its parent's encoding number, so both share encoded messages."""
         inherited = cls.encoding
         super().__init_subclass__()
         if "encode" not in cls.__dict__:
@@ -74,7 +75,7 @@ class WampProtocol(DialectProtocol):
         super().__init__(setting)
         self.session_state: WampSessionState | None = None
         self.opens: frozenset[str] = frozenset()
-        """The features that the client announced, which determine the opaque payloads that it accepts."""
+        """The payload passthru features that the client announced. They determine which opaque payloads it accepts."""
         self.state = WAITING
         self.pings = True
         """Whether the client answers pings. If it does not, it has no idle timeout."""
@@ -226,7 +227,8 @@ class WampProtocol(DialectProtocol):
     def _send_close(self, goodbye: Goodbye) -> None:
         """Send GOODBYE or ABORT before closing the connection.
 
-        Nothing is sent if the client should reconnect, because clients do not reconnect after either message.
+        A client that receives either message does not reconnect. If the client should reconnect, the connection is
+        therefore closed without sending one.
         """
         if goodbye.reconnect or self._refusal == SILENCE or self.state == CLOSED:
             return

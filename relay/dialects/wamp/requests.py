@@ -1,4 +1,7 @@
-"""Tracks a WAMP client's requests until the core answers them."""
+"""Tracks a WAMP client's requests until the core answers them.
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+"""
 
 from __future__ import annotations
 

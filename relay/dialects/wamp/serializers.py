@@ -40,7 +40,9 @@ class Serializer(Protocol):
         """Decode a message. Raises ``RemoteProtocolError`` if it is invalid."""
 
     def body(self, args: Raw, kwargs: Raw, bare: bool = False) -> tuple[bytes, int, bytes]:
-        """Convert args and kwargs to a relay body and codec. The third result is the original, as for ``convert``.
+        """Convert args and kwargs to a relay message body.
+
+        Return the body, its codec, and the original payload if the conversion changed a value (see ``convert``).
 
         With ``bare``, ``args`` is a single value instead of a list.
 
@@ -52,7 +54,8 @@ class Serializer(Protocol):
     def convert(self, args: Raw, kwargs: Raw) -> tuple[payload.Parts, bytes]:
         """Convert args and kwargs to JSON. Raises ``BadBody`` if a value cannot be converted.
 
-        The second result is empty unless the conversion changed a value. It is then the original, as a serialized list.
+        Return a pair. The first item holds the converted args and kwargs. The second is normally empty. If the
+        conversion changed a value, it holds the original args and kwargs as a serialized list.
         """
 
     def tail(self, parts: payload.Parts) -> Tail:
@@ -193,7 +196,7 @@ class MsgPackSerializer:
             raise BadBody(f"args and kwargs cannot be converted: {error}") from None
 
     def split(self, original: bytes) -> tuple[Raw, Raw]:
-        """Return the args and kwargs in an original that ``convert`` returned."""
+        """Split an original payload, as returned by ``convert``, into args and kwargs."""
         args, kwargs, *_ = *self._elements(original), ABSENT, ABSENT
         return args, kwargs
 
@@ -235,7 +238,11 @@ class MsgPackSerializer:
 
 
 class _CborValue:
-    """Takes the place of a ``Raw`` in a CBOR message, whose args and kwargs are decoded together with the rest."""
+    """Wraps the decoded args or kwargs of a CBOR message.
+
+    The other serializers leave these undecoded, as ``msgspec.Raw``. A CBOR message is decoded all at once, so this
+    class is used in place of ``Raw``.
+    """
 
     __slots__ = ("floats", "value")
 
@@ -299,7 +306,9 @@ def _values(data: bytes) -> Any:
 
 
 def _to_json(value: Any, binary: bool) -> tuple[bytes, bool]:
-    """Encode ``value`` as JSON, and return whether it can be restored exactly. ``binary`` is a hint that it has bytes.
+    """Return ``value`` as JSON, and whether it can be restored exactly from that JSON.
+
+    ``binary`` is a hint that the value contains bytes.
     """
     # Fast path: the value consists of JSON's own types.
     if not binary:

@@ -5,8 +5,8 @@ WAMP clients do not acknowledge messages. Instead, a pong proves that everything
     frames ─▶ ping ─▶ frames …          only one ping is in flight at a time
     ◀── pong                            all frames before the ping now count as received
 
-After a resume, the events sent since the last answered ping are replayed. Clients treat a duplicate result or
-invocation as a protocol violation, so those are sent only once and may be lost with the connection.
+When a client resumes its session, the events that were sent after the last answered ping are replayed. Clients treat a
+duplicate result or invocation as a protocol violation, so those are sent only once and may be lost with the connection.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class WampSessionState:
         return True
 
     def answered(self) -> bool:
-        """Record a pong. Return True if later frames still need confirming."""
+        """Record a pong. Return True if frames were sent after its ping, so that another ping is needed."""
         if self._asked is not None:
             self._received, self._asked = self._asked, None
         return self.position > self._received

@@ -24,8 +24,10 @@ CANCEL: Final = b"\x18"
 RECORD: Final = b"\x1e"
 
 BATCH_MAX: Final = 4000
-"""The maximum number of messages per frame, about as many small ones as a stream yields per reactor iteration. A
-maximum-size frame could hold 70,000, which would block other clients for seconds.
+"""The maximum number of messages in one batch.
+
+A frame of the maximum size could hold 70,000 small messages, and handling them would block other clients for seconds.
+The limit is about the number of small messages that a stream connection delivers in one reactor iteration.
 """
 
 MAGIC: Final = 0x7F
@@ -222,7 +224,7 @@ class RawSocket(WampProtocol):
         return True
 
     def write_ping(self) -> None:
-        """Send a RawSocket PING, except to autobahn-python, which would disconnect."""
+        """Send a RawSocket PING, unless the client is autobahn-python, which disconnects when it receives one."""
         if self.pings:
             self._frame(PING, b"")
 

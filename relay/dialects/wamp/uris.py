@@ -3,7 +3,7 @@
     com.example.a%b  ◀─▶  com.example.a%25b         escaped by relay.wire.names
 
 URIs that start with ``wamp.`` are reserved for the router. An ID is computed from the name that it identifies, so all
-nodes of a cluster arrive at the same ID without storing it.
+nodes of a cluster use the same ID without having to store it.
 """
 
 from __future__ import annotations
