@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import logging
 import math
 import os
@@ -14,6 +15,7 @@ import random
 import socket
 import time
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from typing import Any, Final, Unpack, cast
 
 from relay.client.api import Client, Settings, open_client
@@ -29,9 +31,8 @@ __all__ = ["Client", "ClientOptions", "connect"]
 log = logging.getLogger("relay.client")
 
 COALESCE_S: Final = 0.001
-"""For this many seconds after data has been sent, further writes are collected so that they can be sent together."""
-COALESCED_BYTES_MAX: Final = 65_536
-"""Collected writes are sent once they reach this size, so that the transport's flow control applies to them."""
+"""How long after a send further writes are combined."""
+_TCP_CORK: Final[int | None] = getattr(socket, "TCP_CORK", None)  # Only Linux has it.
 
 
 async def connect(*urls: str, **settings: Unpack[Settings]) -> Client:
@@ -59,9 +60,9 @@ class _FutureWaiter(asyncio.Future[Any]):
 class _Output:
     """Adapts an asyncio transport to ``relay.client.runtime.Transport``, and coalesces bursts of writes.
 
-    asyncio makes a system call for each write, and that call costs more than all other processing of a message. If data
-    was sent within the last ``COALESCE_S`` seconds, further writes are therefore collected until the next iteration of
-    the event loop. An isolated write is sent at once, even if the application then blocks the loop.
+    Sending a packet costs more than the rest of a message. For writes that follow a send within ``COALESCE_S``, the
+    socket is therefore corked until the next iteration of the event loop. The data must wait in the kernel and not in a
+    buffer of ours, because the application may block or stop the loop; the kernel then sends it after about 200 ms.
 
     Args:
         call_soon: Schedules a function for the next iteration of the event loop.
@@ -78,27 +79,32 @@ class _Output:
         self._transport = transport
         self._call_soon = call_soon
         self._clock = clock
-        self._pieces: list[bytes] = []
-        self._size = 0
+        self._socket = transport.get_extra_info("socket")
+        self._can_cork = _TCP_CORK is not None and self._socket.family in (socket.AF_INET, socket.AF_INET6)
         self._coalesce_until = -math.inf
 
     def write(self, data: bytes) -> None:
         """Write ``data``, or drop it if the transport is already closing."""
-        self._pieces.append(data)
-        self._size += len(data)
-        if self._size >= COALESCED_BYTES_MAX or self._clock() >= self._coalesce_until:
+        if self._transport.is_closing():
+            return
+        now = self._clock()
+        if now >= self._coalesce_until:
+            self._transport.write(data)
             self.flush()
-        elif len(self._pieces) == 1:
+            self._coalesce_until = now + COALESCE_S
+            return
+        if self._can_cork and self not in _corked:
+            _corked.add(self)
+            self._set_cork(True)
             self._call_soon(self.flush)
+        self._transport.write(data)
 
     def flush(self) -> None:
-        """Pass the collected writes to the transport."""
-        if self._pieces:
-            data = b"".join(self._pieces)
-            self._pieces, self._size = [], 0
-            self._coalesce_until = self._clock() + COALESCE_S
-            if not self._transport.is_closing():
-                self._transport.write(data)
+        """End the burst, so that the kernel sends what it has collected."""
+        self._coalesce_until = -math.inf
+        if self in _corked:
+            _corked.discard(self)
+            self._set_cork(False)
 
     def close(self) -> None:
         """Close after sending all buffered data."""
@@ -112,6 +118,22 @@ class _Output:
         """
         self.flush()
         self._transport.abort()
+
+    def _set_cork(self, corked: bool) -> None:
+        if not self._transport.is_closing():
+            with suppress(OSError):  # A TLS transport learns only later that its socket has been closed.
+                self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_CORK, corked)
+
+
+_corked: Final[set[_Output]] = set()
+"""The outputs that are in the middle of a burst."""
+
+
+@atexit.register
+def _flush_at_exit() -> None:
+    """Uncork all sockets. The kernel discards unsent data if a socket is closed while it has unread input."""
+    for output in list(_corked):
+        output.flush()
 
 
 def _reason(error: Exception) -> str:
