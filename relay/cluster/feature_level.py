@@ -22,7 +22,11 @@ from relay.errors import RelayError, Unavailable
 
 LEVEL_1: Final = 1
 """Everything that was added to the logs, snapshots and links since nodes began to announce a level."""
-SUPPORTED_LEVEL: Final = LEVEL_1
+LEVEL_2: Final = 2
+"""Runs of publications in the log, and packed rows in the copies of a store."""
+OLDER_SCHEMAS: Final = {0: 4, LEVEL_1: 5}
+"""For each earlier level, the newest version of the store's schema that all of its nodes can open."""
+SUPPORTED_LEVEL: Final = LEVEL_2
 """The highest level that this release can apply. A node that announces none is at level 0."""
 FEATURE: Final = f"level {SUPPORTED_LEVEL}"
 """The announcement among the features of a hello."""

@@ -60,7 +60,7 @@ class AppendRow(msgspec.Struct, array_like=True, gc=False):
     """The log encoding of a ``HistoryAppend``. ``retention`` is (messages, bytes, milliseconds).
 
     ``more`` holds further frames for the same channel. It must be empty unless the cluster's feature level is at least
-    1, because earlier releases would ignore it.
+    2, because earlier releases would ignore it.
     """
 
     realm: str

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import structs
 from zope.interface import implementer
 
-from relay.cluster.feature_level import LEVEL_1
+from relay.cluster.feature_level import LEVEL_2
 from relay.cluster.slots.batching import CommandBatcher
 from relay.cluster.slots.manager import SlotManager
 from relay.errors import RelayError, Unavailable
@@ -43,7 +43,7 @@ class SlotHistory:
     def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
         """Return whether every node can apply a run, and this one fits in a command."""
         size += _overhead(len(realm) + len(channel), count - 1)
-        return self._slots.allows(LEVEL_1) and size <= self._command_bytes_max
+        return self._slots.allows(LEVEL_2) and size <= self._command_bytes_max
 
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 
 from zope.interface import implementer
 
-from relay.cluster.feature_level import LEVEL_1
+from relay.cluster.feature_level import OLDER_SCHEMAS
 from relay.cluster.raft.types import Entry
 from relay.cluster.slots.interfaces import AppliedEntry, IncomingCopy, ReplicaStore
 from relay.interfaces import IFileReplicaMachine
@@ -116,7 +116,7 @@ class SlotMachine:
 
     def export(self, index: int, level: int) -> Generator[bytes, None, None]:
         """Yield a verified copy of the store for another node. This runs in a background thread."""
-        return self.view.export(index, for_old_nodes=level < LEVEL_1)
+        return self.view.export(index, schema=OLDER_SCHEMAS.get(level))
 
     def receive(self) -> IncomingCopy:
         """Start storing another node's copy. This runs in a background thread."""

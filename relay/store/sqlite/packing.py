@@ -5,7 +5,7 @@ is that of the last one, and ``more`` is the number that precede it in the row. 
 
     the sizes of the first ``more`` frames, u32 little-endian each · all frames, oldest first
 
-A row with one publication therefore holds just its frame, as every row did before schema version 5.
+A row with one publication therefore holds just its frame, as every row did before schema version 6.
 """
 
 from __future__ import annotations

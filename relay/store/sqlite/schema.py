@@ -43,7 +43,7 @@ from relay.store.sqlite import checksums
 
 APPLICATION_ID: Final = 0x524C5953
 """"RLYS" in ASCII."""
-VERSION: Final = 5
+VERSION: Final = 6
 
 PUBLICATIONS: Final = "publications"
 MESSAGES: Final = "messages"
@@ -202,16 +202,17 @@ MIGRATIONS: Final = {
     2: "ALTER TABLE keys ADD COLUMN digest INTEGER NOT NULL DEFAULT 0;",
     # Version 3 had no sessions, and stored last values only for channels with history.
     3: _LAST_VALUES + _SESSIONS,
-    # Version 4 had no checksums and no packed rows. Adding a column rewrites no rows, so this is quick for any file.
-    4: _CHECKSUMS + _PACKING + _BACKFILL,
+    # Version 4 had no checksums. Adding a column rewrites no rows, so this takes the same time for any file.
+    4: _CHECKSUMS + _BACKFILL,
+    # Version 5 had no packed rows.
+    5: _PACKING,
 }
 """Maps version N to the SQL that migrates it to version N + 1."""
 
-TO_VERSION_4: Final = (
-    "".join(f"ALTER TABLE {each.name} DROP COLUMN checksum;" for each in checksums.TABLES)
-    + "ALTER TABLE publications DROP COLUMN more; PRAGMA user_version = 4;"
-)
-"""Reverses the last migration, for a copy that goes to a cluster node that has not been upgraded yet.
+_TO_VERSION_5: Final = "ALTER TABLE publications DROP COLUMN more; PRAGMA user_version = 5;"
+_DROP_CHECKSUMS: Final = "".join(f"ALTER TABLE {each.name} DROP COLUMN checksum;" for each in checksums.TABLES)
+DOWNGRADES: Final = {5: _TO_VERSION_5, 4: f"{_TO_VERSION_5} {_DROP_CHECKSUMS} PRAGMA user_version = 4;"}
+"""Maps version N to the SQL that converts a current file to it, for a cluster node that has not been upgraded yet.
 
 The file must have no packed rows.
 """

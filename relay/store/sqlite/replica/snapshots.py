@@ -23,7 +23,7 @@ from relay.errors import InternalError
 from relay.store.filesystem import OsFileSystem
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.replica.verification import verify
-from relay.store.sqlite.schema import TO_VERSION_4
+from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.tools.backup import copy
 from relay.store.sqlite.tools.check import CACHE_BYTES
 from relay.store.sqlite.tools.replace import remove
@@ -75,12 +75,12 @@ def make_copy(path: str) -> str:
     return target
 
 
-def read_copy(path: str, index: int, *, for_old_nodes: bool) -> Generator[bytes, None, None]:
+def read_copy(path: str, index: int, *, schema: int | None) -> Generator[bytes, None, None]:
     """Verify the result of ``make_copy``, yield it as a snapshot, and delete it. Raises ``sqlite3.Error``.
 
     Args:
         index: A Raft index up to which the copy has every command.
-        for_old_nodes: Convert the copy to the schema that nodes without a feature level can open.
+        schema: The older schema version to convert the copy to, or None to keep the current one.
     """
     try:
         with closing(connect(path, CACHE_BYTES)) as connection:
@@ -88,8 +88,8 @@ def read_copy(path: str, index: int, *, for_old_nodes: bool) -> Generator[bytes,
             connection.execute("PRAGMA synchronous = OFF")
             connection.execute("PRAGMA journal_mode = OFF")
             # A packed row shows that all nodes have been upgraded, even if this one has not learnt that yet.
-            if for_old_nodes and not connection.execute("SELECT 1 FROM publications WHERE more LIMIT 1").fetchone():
-                connection.executescript(TO_VERSION_4)
+            if schema and not connection.execute("SELECT 1 FROM publications WHERE more LIMIT 1").fetchone():
+                connection.executescript(DOWNGRADES[schema])
             connection.execute("UPDATE log_place SET applied = max(applied, ?)", (index,))
             index = applied_in(connection)
         yield HEADER.pack(FULL_COPY, index)

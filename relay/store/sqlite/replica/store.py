@@ -498,7 +498,7 @@ class SqliteReplica(SqliteStore):
                 raise Unavailable(REBUILDING)
         return snapshots.HEADER.pack(snapshots.MARKER, applied)
 
-    def export(self, index: int, *, for_old_nodes: bool = False) -> Generator[bytes, None, None]:
+    def export(self, index: int, *, schema: int | None = None) -> Generator[bytes, None, None]:
         """Yield a verified copy of the file, which must have every command up to ``index``. Each step blocks.
 
         Raises ``Unavailable`` if the file is damaged, and ``ConfigError`` if the disk is full.
@@ -508,7 +508,7 @@ class SqliteReplica(SqliteStore):
                 if self.damage:
                     raise Unavailable(REBUILDING)
                 path = snapshots.make_copy(self.path)
-            yield from snapshots.read_copy(path, index, for_old_nodes=for_old_nodes)
+            yield from snapshots.read_copy(path, index, schema=schema)
         except sqlite3.Error as error:
             self._query_failed(error)
             raise Unavailable(f"{self.path} cannot be copied: {error}") from error

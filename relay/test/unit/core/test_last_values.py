@@ -19,7 +19,7 @@ from relay.core.channels import last_value_requests, last_values
 from relay.errors import RelayError
 from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue
-from relay.store.sqlite.schema import TO_VERSION_4
+from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
 from relay.test.integration.store.test_store_sqlite import FileCase
 from relay.test.support.fixtures.core import Core, Guest
@@ -396,7 +396,7 @@ class OnSqlite(FileCase):
         await self.append(store, self.publication(b"x", "h", retained=True))
         store.stop()
         connection = sqlite3.connect(self.path)
-        connection.executescript(f"{TO_VERSION_4} DROP TABLE last_values; PRAGMA user_version = 3;")
+        connection.executescript(f"{DOWNGRADES[4]} DROP TABLE last_values; PRAGMA user_version = 3;")
         connection.close()
         store = self.opened()
         await self.kept(store, LastValue("r", "c", b"1", 1))

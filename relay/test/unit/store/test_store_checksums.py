@@ -22,7 +22,7 @@ from relay.interfaces.records import (
     SessionChange,
 )
 from relay.store.sqlite import checksums
-from relay.store.sqlite.schema import TO_VERSION_4
+from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.check import examine
 from relay.store.sqlite.tools.repair import repair
@@ -127,7 +127,7 @@ class ChecksumTests(SynchronousTestCase):
             return sum(store.writer.connection.execute(each).fetchone()[0] for each in queries)
 
         self.patch(checksums, "PAGE_ROWS", 3)
-        self.sql(TO_VERSION_4)
+        self.sql(DOWNGRADES[4])
         store = self.open()
         self.assertEqual(missing(), 11)
         self.assertEqual(len(self.read(store).publications), 3)

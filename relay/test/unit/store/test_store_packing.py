@@ -12,7 +12,7 @@ from relay.config.store import Store
 from relay.errors import Full, InternalError
 from relay.interfaces.records import HistoryAppend, HistoryQuery, Retention
 from relay.store.quota import OVERHEAD_BYTES
-from relay.store.sqlite.schema import TO_VERSION_4
+from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools import dump
 from relay.store.sqlite.tools.check import examine, opened
@@ -149,13 +149,25 @@ class PackingTests(SynchronousTestCase):
         store.writer.connection.execute("UPDATE publications SET more = more - 1")
         self.assertIsInstance(self.read(store, limit=99).error, InternalError)
 
-    def test_tools_read_a_file_of_the_previous_schema(self):
+    def older_file(self, version):
         store = self.open()
         self.append(store, *self.run_of(FRAMES).split())
         store.stop()
         with closing(sqlite3.connect(store.path)) as connection:
-            connection.executescript(TO_VERSION_4)
-        report = examine(store.path)
-        self.assertEqual((report.version, report.publications, report.problems), (4, 10, []))
-        with closing(opened(store.path, readonly=True)) as connection:
-            self.assertEqual([each["frame"] for each in dump.publications(connection, None, None)], FRAMES)
+            connection.executescript(DOWNGRADES[version])
+        return store.path
+
+    def test_tools_read_files_of_older_schemas(self):
+        for version in (4, 5):
+            path = self.older_file(version)
+            report = examine(path)
+            self.assertEqual((report.version, report.publications, report.problems), (version, 10, []))
+            with closing(opened(path, readonly=True)) as connection:
+                self.assertEqual([each["frame"] for each in dump.publications(connection, None, None)], FRAMES)
+
+    def test_files_of_older_schemas_accept_runs(self):
+        for version in (4, 5):
+            store = self.open(self.older_file(version))
+            self.append(store, self.run_of(FRAMES))
+            self.assertEqual([each.frame for each in self.read(store, limit=99).publications], FRAMES * 2)
+            self.assertEqual(examine(store.path).problems, [])
