@@ -55,6 +55,13 @@ class WebSocket(Section, frozen=True, kw_only=True):
         bool, Meta(description="accept relay's own protocol over WebSocket, in addition to the others in `protocols`")
     ] = True
     compression: Annotated[bool, Meta(description="offer permessage-deflate")] = False
+    compression_context_takeover: Annotated[
+        bool,
+        Meta(
+            description="let compressed messages refer to earlier ones on their connection; small, similar messages "
+            "shrink much more, but each receiver needs its own compressor"
+        ),
+    ] = False
     message_bytes_max: Annotated[Positive, Meta(description="largest message, with all its fragments")] = 1_048_576
 
 

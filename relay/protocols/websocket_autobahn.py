@@ -23,6 +23,8 @@ from relay.wire.deflate import SharedCompressor
 
 WINDOW_BITS: Final = 12
 """The compression window size. This value limits a connection's decompressor to 11 KB instead of 40 KB."""
+MEMORY_LEVEL: Final = 5
+"""With context takeover, this limits a connection's compressor to 32 KB instead of 256 KB."""
 
 
 class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autobahn has no types
@@ -38,7 +40,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         self.listener_context = arrival.listener_context
         self.carried: WebSocket | None = None
         self.row: DialectSpec | None = None
-        self._compressor: SharedCompressor
+        self._compressor: SharedCompressor | None = None  # None if Autobahn compresses for this connection alone
 
     def onConnect(self, request: Any) -> str | None:
         """Check the path, origin and subprotocols. Raise ``ConnectionDeny`` with an HTTP status to reject them."""
@@ -68,7 +70,9 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         write = self.write_frames if carry else None
         connection = connection_of(self.arrival, transport, self.row, write)
         if carry:
-            self._compressor = self.factory.compressor(self.websocket_extensions_in_use[0].server_max_window_bits)
+            deflate = self.websocket_extensions_in_use[0]
+            if deflate.server_no_context_takeover or not self.factory.context_takeover:
+                self._compressor = self.factory.compressor(deflate.server_max_window_bits)
             self.carried = connection
             connection.makeConnection(transport)
             return
@@ -92,6 +96,13 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
 
         Data frames are compressed, and control frames are not.
         """
+        if self._compressor is None:
+            for opcode, payload in frames_of(data):
+                if opcode < websocket.CLOSE:
+                    self.sendMessage(payload, opcode == websocket.BINARY)
+                else:
+                    self.transport.write(websocket.server_frame(opcode, payload))
+            return
         compress = self._compressor.frame
         frames = [
             compress(opcode, payload) if opcode < websocket.CLOSE else websocket.server_frame(opcode, payload)
@@ -196,6 +207,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         super().__init__(server=None, reactor=listener_context.clock)
         options = listener_context.listener.websocket
         self.offers = offers
+        self.context_takeover = options.compression_context_takeover
         self.compressor = cache(SharedCompressor)
         """A function that takes a number of window bits and returns the listener's shared compressor for it."""
         self.protocols = offers.subprotocols
@@ -232,6 +244,7 @@ def _deflate(offers: Iterable[Any]) -> Any:
                 offer,
                 request_max_window_bits=WINDOW_BITS if offer.accept_max_window_bits else 0,
                 window_bits=min(WINDOW_BITS, offer.request_max_window_bits or WINDOW_BITS),
+                mem_level=MEMORY_LEVEL,
             )
     return None
 

@@ -11,10 +11,11 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Slow
+from relay.config.listener import WebSocket
 from relay.errors import FrameTooLarge
 from relay.protocols.websocket import frames_of
 from relay.protocols.websocket_autobahn import WINDOW_BITS, AutobahnProtocol
-from relay.test.support.fixtures.listener import MASK, echo, opened, publication, request_head, websocket_frames
+from relay.test.support.fixtures.listener import MASK, Door, echo, opened, publication, request_head, websocket_frames
 from relay.test.unit.protocols.test_websocket import DEFLATE, closing, compressing
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
@@ -122,6 +123,26 @@ class ExtensionTests(SynchronousTestCase):
             self.assertEqual(inflated(written[-1], bits), [message] * 2)
         self.assertEqual(written[0], written[2])
         self.assertLess(len(written[0]), 5000)
+
+    def test_context_takeover_shrinks_similar_messages_unless_the_client_forbids_it(self):
+        options = WebSocket(compression=True, compression_context_takeover=True)
+        door = Door("websocket", websocket=options, on_receive=echo)
+        message = encode_frame(publication("x", Random(1).randbytes(100)))
+        data = client_frame(BINARY, message, MASK) + client_frame(PING, b"mark", MASK)
+
+        transport = opened(door, headers=DEFLATE)
+        transport.feed(data * 2)
+        door.turn()
+        (_, first), pong, (_, second), _ = frames_of(transport.take())
+        expand = zlib.decompressobj(-WINDOW_BITS)
+        self.assertEqual([expand.decompress(each + b"\x00\x00\xff\xff") for each in (first, second)], [message] * 2)
+        self.assertEqual(pong, (PONG, b"mark"))
+        self.assertLess(len(second), 10)
+
+        transport = opened(door, headers={"Sec-WebSocket-Extensions": "permessage-deflate; server_no_context_takeover"})
+        transport.feed(data * 2)
+        door.turn()
+        self.assertEqual(inflated(transport.take()), [message, b"mark"] * 2)
 
     def test_server_ping_stays_a_ping(self):
         transport = opened(self.door, headers=DEFLATE)
