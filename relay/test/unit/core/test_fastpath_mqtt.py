@@ -6,6 +6,7 @@ from random import Random
 from typing import Any
 
 from relay.config import Config, Limits
+from relay.config.auth import Permit
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.packets import PUBACK
 from relay.test.campaigns.fastpath_fuzz_mqtt import Device, run_randomly
@@ -61,6 +62,24 @@ class MqttTests(LaneCase):
         receiver.write(unsubscribe(2, "room", level=V5))
         self.assertEqual(sender.write(publish("room", b"x", 1, 9, level=V5)), 0)
         self.assertEqual(sender.read(), [(PUBACK, 9, 0x10)])
+
+    def test_topic_that_another_client_has_used_still_needs_permission(self) -> None:
+        sender, receiver = self.pair(1, V5)
+        self.assertEqual(sender.write(publish("room", b"allowed", 1, 1, level=V5)), 0)
+        receiver.read()
+        self.twins.both(lambda side: setattr(side.core, "permit", Permit(publish=("other",))))
+        narrow = Device(self.twins, V5)
+        narrow.write(publish("room", b"x", level=V5), publish("room", b"x", 1, 2, level=V5))
+        self.assertEqual(([each[:3] for each in narrow.read()], receiver.read()), ([(PUBACK, 2, 0x87)], []))
+
+    def test_durable_channel_is_acknowledged_after_storing(self) -> None:
+        sender = Device(self.twins)
+        for number in (1, 2):  # the second time, the topic and its route are cached
+            sender.write(publish("safe", b"x", 1, number))
+            self.assertEqual(sender.read(), [])
+            self.twins.both(lambda side: side.core.store())
+            self.twins.agree()
+            self.assertEqual(sender.read(), [(PUBACK, number, 0)])
 
     def test_full_window_queues_messages(self) -> None:
         sender, receiver = self.pair(1, V5, properties={codec.RECEIVE_MAX: 2})
