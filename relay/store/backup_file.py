@@ -39,7 +39,10 @@ from relay.store.filesystem import OsFileSystem
 MAGIC: Final = b"RLYBAK\r\n"
 VERSION: Final = 1
 RECORD_BYTES_MAX: Final = 1 << 28
-"""Bounds the memory that a damaged length can claim. It is far above the size of any message."""
+"""The maximum size of a record, which is far above the size of any message.
+
+It prevents a corrupt length field from causing a huge memory allocation.
+"""
 PART_SUFFIX: Final = ".part"
 
 _HEAD: Final = Struct("<8sI")
@@ -56,7 +59,10 @@ class BadBackup(BadBody):
 
 
 class Contents(msgspec.Struct):
-    """Counts what a backup contains. ``keys`` includes revocations and relay's other replicated tables."""
+    """Counts what a backup contains.
+
+    ``keys`` counts the entries of the key-value store, including revocations and relay's other replicated tables.
+    """
 
     channels: int = 0
     publications: int = 0

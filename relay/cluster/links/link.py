@@ -40,8 +40,8 @@ LENGTH: Final = Struct("<I")
 RECORDS_MAX: Final = 2**16
 """The number of records that are encrypted with one key before it is replaced.
 
-That is an hour of heartbeats at 50 ms intervals, or 1 GiB of snapshots. The cipher would allow far more, but replacing
-a key costs only 50 µs. Counting records instead of measuring time means that no clock is needed.
+This many records amount to an hour of heartbeats at 50 ms intervals, or 1 GiB of snapshots. The cipher would allow far
+more, but replacing a key costs only 50 µs. Counting records instead of measuring time means that no clock is needed.
 """
 IN_CLEAR: Final = "received unexpected data immediately after the handshake"
 

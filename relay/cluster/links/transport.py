@@ -63,8 +63,8 @@ POLL_INTERVAL_S: Final = 1.0
 WAITING_MAX: Final = 8
 """The maximum number of unfinished handshakes from one remote address.
 
-It allows several nodes on one host or behind one NAT to start together. It is at most an eighth of the default
-``links_max``.
+The limit is high enough for several nodes on one host, or behind one NAT, to start at the same time. It is no more than
+an eighth of the default ``links_max``, so one address cannot use up all connections.
 """
 LIVED_S: Final = 2.0
 """The number of seconds that a link must last to count as a successful attempt, which resets the backoff."""

@@ -3,8 +3,8 @@
 Each peer announces these things, which are called its *interest*, in HAVE records (see ``codec``). This module stores
 the announcements and does no I/O. A set of nodes is represented as a bitmask, with one bit for each peer.
 
-When a peer resends all of its interest, or is lost, its old entries are removed in small steps by ``sweep``. Until
-then, some messages go to a node that does not need them, which only wastes a frame.
+When a peer is lost, or starts to resend all of its interest, ``sweep`` removes its old entries in small steps. Until it
+has finished, some messages may be sent to a node that does not need them. That wastes bandwidth but does no other harm.
 """
 
 from __future__ import annotations
@@ -228,6 +228,9 @@ class InterestDirectory:
 
 
 def _mark(table: ShardedBitmaskDict[str], name: str, bit: int, wanted: bool) -> bool:
-    """Set or clear a node's bit. Return whether it was the first bit set or the last one cleared."""
+    """Set or clear a node's bit for ``name``.
+
+    Return True if the name has just gained its first node or lost its last.
+    """
     before = table.put(name, bit if wanted else 0, bit)
     return before == (0 if wanted else bit)

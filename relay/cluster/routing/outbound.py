@@ -213,7 +213,10 @@ class RemoteNodes:
     # --- routes for the C fast path -------------------------------------------------------------------------------
 
     def event_route(self, realm: str, channel: str) -> LinkRoute | None:
-        """Return the route that ``publish`` would use, or None if no other node has subscribers."""
+        """Return the route that ``publish`` would use, or None if no other node has subscribers.
+
+        The C fast path uses routes to send messages without calling ``publish``.
+        """
         nodes = self._directory.members(realm, channel) & self._peers.usable
         return self._route(EVENT, realm, b"", nodes) if nodes else None
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 BACKLOG_QUEUES: Final = 16
 """The size limit of a backlog, as a multiple of ``messages.queue_bytes_max``.
 
-With the default settings, this comes to twice ``queue_limits.pending_bytes_max``.
+With the default settings, the resulting limit is twice ``queue_limits.pending_bytes_max``.
 """
 NO_SESSION: Final = "-"
 RESET: Final = message_record(b"-", Message(kinds.UNCONSUME), NO_SESSION.encode(), 0, QUEUE_TELL)

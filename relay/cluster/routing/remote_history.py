@@ -37,7 +37,10 @@ Told = tuple[str, str, str, Publication]
 
 
 class PageRow(NamedTuple):
-    """The wire form of a ``HistoryResult``. ``stale`` is sent only if it is set, and only between workers."""
+    """The wire form of a ``HistoryResult``.
+
+    The field ``stale`` is omitted unless it is true. It is sent only between the workers of one node.
+    """
 
     epoch: str
     first: int

@@ -9,8 +9,8 @@ treats every process as a node of its own, with a number from ``relay.wire.inter
 other nodes which local workers exist, and tells the local workers which remote processes they can reach.
 
 A *way* is a virtual link to a remote process. It gets a new number whenever a frame may have been lost, and frames with
-an old number are dropped. This preserves the guarantee of a link: if a frame is lost, so are all later ones, and the
-sender is notified.
+an old number are dropped. A way therefore gives the same guarantee as a real link. If one frame is lost, all later
+frames are lost too, and the sender is notified.
 
 This module uses three record types, each sent in a frame of its own. An *incarnation* is a number that changes when a
 worker reconnects to worker 0, or when a frame for that worker is lost.

@@ -60,7 +60,7 @@ GROUPS_MIN: Final = 3
 It applies even to a cluster that starts with one voter, because more voters may join.
 """
 IDLE_LOOKS: Final = 60
-"""The number of maintenance checks between scans for idle channels."""
+"""The number of maintenance checks (see ``LOOK_S``) between scans for idle channels."""
 ROOM_LOOKS: Final = 10
 """The size of the log is checked once in this many maintenance checks."""
 LOOK_S: Final = 1.0
@@ -201,7 +201,7 @@ class SlotOptions:
 
 
 class SlotManager:
-    """Starts this node's slot groups, and finds the group for a name.
+    """Starts the Raft groups that store the slots, and finds the group that owns a channel or queue.
 
     Args:
         open_view: Opens a group's replica store.

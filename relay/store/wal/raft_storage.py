@@ -197,7 +197,10 @@ class GroupLog:
         return self._base + len(self._terms)
 
     def term(self, index: int) -> int:
-        """Return the term at ``index``, which may be ``first_index() - 1``. Raises Compacted or Unavailable."""
+        """Return the term of the entry at ``index``. Raises Compacted or Unavailable.
+
+        The term of the last compacted entry, at ``first_index() - 1``, is also available.
+        """
         at = index - self._base - 1
         if at < 0:
             if at == -1:

@@ -64,9 +64,9 @@ from relay.store.sqlite.writer import SqliteWriter
 DISK_FULL_RETRY_S: Final = 0.25
 """Delay between retries on a full disk."""
 INCARNATIONS_MAX: Final = 1024
-"""Maximum number of proposers to track. The least recently active one is evicted.
+"""The maximum number of proposing nodes whose command numbers are tracked. The least recently active one is evicted.
 
-Each run (incarnation) of a node counts as a separate proposer.
+A node that restarts counts as a new proposer.
 """
 KEYED: Final = (Appends, Puts)
 PAGES_MAX: Final = 4_294_967_294

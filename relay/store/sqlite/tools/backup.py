@@ -6,9 +6,9 @@
     restore   a checked copy ─▶ relay.db.restored ─▶ epochs reset ─▶ replaces the store, which is kept
                                                                      as relay.db.replaced
 
-A backup is a single file with no WAL. Its file ID (``lineage``) is 0, so any node that opens it as its store resets all
-epochs (see ``relay.store.sqlite.rollback_markers``). SQLite cannot reset the WAL during the copy, so the WAL grows by
-whatever the node writes meanwhile.
+A backup is a single file with no WAL. Its file ID (``lineage``) is 0, so any node that opens the backup as its store
+gives every channel a new epoch (see ``relay.store.sqlite.rollback_markers``). SQLite cannot reset the WAL during the
+copy, so the WAL grows by whatever the node writes meanwhile.
 """
 
 from __future__ import annotations
