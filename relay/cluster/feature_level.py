@@ -1,12 +1,14 @@
 """The cluster's feature level, which keeps new kinds of replicated data away from nodes that cannot apply them.
 
-During a rolling upgrade, nodes of two releases share one log. Every node therefore announces in its hello the highest
-level that it supports. Once all members have announced a level, the leader of group 1 writes it to the key
-``relay.level``. A node that sees the key records the level in its identity file, and from then on refuses links with
-nodes that support less. The level never decreases.
+During a rolling upgrade, nodes that run different releases share one Raft log. Every node therefore announces the
+highest level that it supports in its *hello*, the first message of the link handshake. Once all nodes support a level,
+the leader of Raft group 1 writes that level to the key ``relay.level`` in the replicated key-value store. A node that
+sees the key records the level in its identity file. From then on, it refuses links with nodes that support only a lower
+level. The level never decreases.
 
-A node must not *produce* a log entry, snapshot or frame of a level until ``FeatureLevel.allows`` it. It must always be
-able to *consume* everything that it supports, because another node may learn of the new level first.
+A node must not *produce* a log entry, snapshot or frame that needs a given level until ``FeatureLevel.allows`` returns
+True for that level. However, it must always be able to *consume* the data of every level that it supports, because
+another node may learn about the new level first.
 """
 
 from __future__ import annotations
@@ -21,15 +23,18 @@ from relay.cluster.links.handshake import Hello
 from relay.errors import RelayError, Unavailable
 
 LEVEL_1: Final = 1
-"""Everything that was added to the logs, snapshots and links since nodes began to announce a level."""
+"""The first feature level. It covers the additions to logs, snapshots and links that came with feature levels."""
 LEVEL_2: Final = 2
-"""Runs of publications in the log, and packed rows in the copies of a store."""
+"""The second feature level, which allows several consecutive publications to be stored together.
+
+They may be a single item in the log (a *run*), and a single row in a store that is copied to another node.
+"""
 OLDER_SCHEMAS: Final = {0: 4, LEVEL_1: 5}
-"""For each earlier level, the newest version of the store's schema that all of its nodes can open."""
+"""Maps each earlier level to the newest store schema version that every node at that level can open."""
 SUPPORTED_LEVEL: Final = LEVEL_2
 """The highest level that this release can apply. A node that announces none is at level 0."""
 FEATURE: Final = f"level {SUPPORTED_LEVEL}"
-"""The announcement among the features of a hello."""
+"""The string in ``Hello.features`` with which this node announces its supported level in the link handshake."""
 KEY: Final = "relay.level"
 
 _FEATURE: Final = re.compile(r"level ([0-9]{1,9})")
@@ -72,7 +77,7 @@ class FeatureLevel:
                 each()
 
     def refusal(self, hello: Hello) -> str:
-        """Return the reason to refuse a link with the sender of ``hello``, or "" if it is recent enough."""
+        """Return the reason to refuse a link with the sender of ``hello``, or "" if it supports the active level."""
         supported = level_of(hello)
         if supported >= self.active:
             return ""
@@ -83,7 +88,9 @@ class FeatureLevel:
 
 
 class LevelNegotiation:
-    """Follows the replicated feature level, and raises it while this node leads the key-value store's Raft group.
+    """Keeps this node's feature level in step with the level in the replicated key-value store.
+
+    While this node leads the store's Raft group, it also raises the stored level when all nodes support a higher one.
 
     Args:
         announced: Returns the supported level of each node that has a link to this one.

@@ -1,8 +1,11 @@
 """Durable channel history for a cluster: appends go through the channel's Raft group, and reads use the local replica.
 
-An append completes, with its offset and epoch, once a majority has it on disk and this node has applied it. A read
-first waits for this node to catch up. If it cannot, the local page is marked as stale, and an empty history is never
-returned. There is no ordering between channels in different groups.
+An append completes once a majority of the group has it on disk and this node has applied it. The result gives the
+publication's offset and the history's epoch. Publications on channels in different groups have no defined order.
+
+A read first waits for the local replica to catch up with the leader. If the replica cannot catch up, the read returns
+the local data, marked as stale. If there is no local data, the read fails instead, because an empty result would
+suggest that publications were lost.
 """
 
 from __future__ import annotations
@@ -22,9 +25,12 @@ from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
 from relay.interfaces.slot_commands import PurgeChannel, appends_of
 
 ROW_BYTES: Final = 96
-"""An upper bound for a publication's overhead in a command, excluding its frame and names."""
+"""The maximum number of bytes that a publication adds to a command, in addition to its frame and its names."""
 FRAME_BYTES: Final = 5
-"""The same for each further frame of a run."""
+"""The maximum overhead, in bytes, of each frame after the first in a run.
+
+A *run* is a series of consecutive publications on one channel that are appended as a single item.
+"""
 
 
 @implementer(ISharedHistory, IRunHistory)
@@ -41,7 +47,10 @@ class SlotHistory:
         self._pieces.send(batch, done)
 
     def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
-        """Return whether every node can apply a run, and this one fits in a command."""
+        """Return whether ``count`` publications, of ``size`` bytes in total, can be appended as a single item (a run).
+
+        They can if every node supports runs and the publications fit in one command.
+        """
         size += _overhead(len(realm) + len(channel), count - 1)
         return self._slots.allows(LEVEL_2) and size <= self._command_bytes_max
 
@@ -77,7 +86,11 @@ class SlotHistory:
 
 
 def _unconfirmed(page: HistoryResult, wanted: HistoryQuery, error: RelayError) -> HistoryResult:
-    """Mark a page as stale, or replace it with an error if it would suggest that publications were lost."""
+    """Return the result of a read from a replica that could not catch up.
+
+    The page is marked as stale. If it is empty, or ends before the reader's position, it would suggest that
+    publications were lost, so an error is returned instead.
+    """
     if page.error is not None:
         return page
     if page.first > page.last or page.last < wanted.after:

@@ -1,6 +1,7 @@
-"""The interface of the store to which a Raft group applies its log, for the shards (slots) that the group owns.
+"""The interface of a *replica store*, which holds this node's copy of the data of one Raft group.
 
-It is implemented in ``relay.store.sqlite.replica.store``.
+The data consists of the histories, queues, last values and sessions in the shards (slots) that the group owns. The
+store is updated by applying the group's log. It is implemented in ``relay.store.sqlite.replica.store``.
 """
 
 from __future__ import annotations
@@ -23,12 +24,17 @@ class AppliedEntry(Protocol):
 
     @property
     def taken(self) -> bool:
-        """Whether the command was executed. It is skipped unless it is the next one in the proposing node's sequence.
+        """Whether the command was executed.
+
+        Each node numbers the commands that it proposes. A command that is out of sequence is skipped.
         """
 
     @property
     def batch(self) -> Sequence[Any]:
-        """The publications, messages or settlements, each with its position or an error."""
+        """The items of the command, each with its assigned position or an error.
+
+        An item is a publication, a queue message or the settlement of a queue message (such as an acknowledgement).
+        """
 
     @property
     def result(self) -> Any:
@@ -39,7 +45,10 @@ class ReplicaLastValueStore(Protocol):
     """The replicated last values (retained messages) of one group."""
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Ignore values that this node considers expired. A replica deletes them by the time in its log."""
+        """Accept the values that this node considers expired, and do nothing with them.
+
+        A replica deletes expired values according to the time recorded in its Raft log, not this node's clock.
+        """
 
     def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:
         """Read all values, once the entries applied so far are visible."""
@@ -48,7 +57,8 @@ class ReplicaLastValueStore(Protocol):
 class ReplicaSessionStore(Protocol):
     """The replicated persistent sessions of one group.
 
-    A session's *holder* is the process that serves it. Reads see the entries applied before the call.
+    A session's *holder* is the process that serves it. A read reflects all log entries that were applied before the
+    read was requested.
     """
 
     def holders(self, done: Callable[[list[str] | RelayError], None]) -> None:
@@ -67,7 +77,7 @@ class ReplicaSessionStore(Protocol):
 
 
 class IncomingCopy(Protocol):
-    """Stores the copy that another node exports. All methods block."""
+    """Receives a copy of a replica store from another node. All methods block."""
 
     def write(self, chunk: bytes) -> None:
         """Add the next chunk."""
@@ -83,9 +93,11 @@ class ReplicaStore(Protocol):
     """The store to which one Raft group's log is applied, implemented by ``SqliteReplica``.
 
     Attributes:
-        damage: A message that names the file while it is damaged or diverged, or ''. Reads and writes then fail.
+        damage: An error message if the store's file is damaged or disagrees with the other replicas, or else ''. While
+            it is set, reads and writes fail.
         diverged: Whether the file is intact, but disagrees with the other replicas.
-        digest: The index of the latest audit for which a digest has been computed, and that digest.
+        digest: The log index of the latest audit, and the hash of the store's contents at that index. An audit is a log
+            entry at which all replicas compute this hash, in order to compare their contents.
     """
 
     damage: str
@@ -98,7 +110,7 @@ class ReplicaStore(Protocol):
 
     @property
     def time_ms(self) -> int:
-        """The latest time in the log, by which expired data is deleted."""
+        """The latest time recorded in the log. The store uses it, instead of a clock, to decide what has expired."""
 
     @property
     def history(self) -> IHistory:
@@ -140,7 +152,7 @@ class ReplicaStore(Protocol):
         """Start the store's threads."""
 
     def queue_bytes(self, realm: str, queue: str) -> int:
-        """Return the size of a queue if it received a message recently, or else 0."""
+        """Return the size of a queue in bytes. The result is 0 unless the queue has received a message recently."""
 
     def apply(self, index: int, data: bytes, done: Callable[[AppliedEntry], object]) -> None:
         """Apply a log entry. ``done`` is called in log order."""
@@ -161,7 +173,10 @@ class ReplicaStore(Protocol):
         """Start checking the whole store in the background. A problem shows in ``damage``."""
 
     def reject(self, why: str, *, diverged: bool = False) -> None:
-        """Stop using the store until it has been replaced. ``why`` completes a sentence that starts with its name."""
+        """Stop using the store until it has been replaced.
+
+        ``why`` is appended to the store's name to form the error message, as in "NAME has diverged".
+        """
 
     def sync(self) -> bytes:
         """Make the store durable, and return a snapshot that refers to it. This runs in a background thread."""
@@ -173,7 +188,10 @@ class ReplicaStore(Protocol):
         """Start storing another node's copy. This runs in a background thread."""
 
     def restore(self, chunks: Iterable[bytes], applied: int) -> tuple[int, bool]:
-        """Bring the store up to a snapshot, unless it is sound and its last entry, ``applied``, is at least as new.
+        """Replace the store's contents with the snapshot in ``chunks``, if necessary.
 
-        Return the index of the last entry that it should then contain, and whether it is being replaced.
+        ``applied`` is the index of the last entry that was passed to the store. The store is left alone if it is
+        undamaged and that entry is at least as new as the snapshot.
+
+        Return the index of the last entry that the store will contain afterwards, and whether it is being replaced.
         """

@@ -35,7 +35,7 @@ class SlotMachine:
         self.view = view
         self.on_applied: Callable[[AppliedEntry], object] | None = None
         self.on_restored: list[Callable[[], object]] = []
-        """Called after a snapshot replaces the store. The entries that it covers produce no events."""
+        """Called after a snapshot has replaced the store. No events are emitted for the entries in the snapshot."""
         self.on_leader: Callable[[], object] | None = None
         self.on_values: Callable[[Sequence[LastValue]], object] | None = None
         """Called with the replicated last values of channels without history."""
@@ -60,7 +60,7 @@ class SlotMachine:
 
     @property
     def needed_index(self) -> int:
-        """The index that a replacement for the store must cover, or 0 if the store is sound."""
+        """The log index that a replacement for a damaged store must have reached, or 0 if no replacement is needed."""
         return max(1, self._place) if self.view.needs_copy else 0
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[object]:
@@ -111,7 +111,10 @@ class SlotMachine:
         self._snapshot = self.view.sync()
 
     def snapshot(self) -> Iterator[bytes]:
-        """Yield a reference to the synced store."""
+        """Yield the snapshot that ``sync`` prepared.
+
+        The snapshot only refers to the store's file, and does not contain the data.
+        """
         return iter((self._snapshot,))
 
     def export(self, index: int, level: int) -> Generator[bytes, None, None]:
@@ -123,7 +126,7 @@ class SlotMachine:
         return self.view.receive()
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the store with a snapshot, unless it is sound and already at least as new."""
+        """Replace the store with a snapshot, unless the store is undamaged and at least as new as the snapshot."""
         self._place, replaced = self.view.restore(chunks, self._place)
         if replaced:
             for each in self.on_restored:

@@ -1,11 +1,14 @@
 """Packs consecutive small publications into one row, because SQLite's cost is mostly per row.
 
-The publications in a row of ``publications`` share their channel, ``at_ms`` and ``expires_ms``. The column ``offset``
-is that of the last one, and ``more`` is the number that precede it in the row. The column ``frame`` holds::
+All publications in one row of the ``publications`` table have the same channel, ``at_ms`` and ``expires_ms``. The
+column ``offset`` holds the offset of the row's last publication, and ``more`` holds the number of publications before
+it. The column ``frame`` holds::
 
     the sizes of the first ``more`` frames, u32 little-endian each · all frames, oldest first
 
 A row with one publication therefore holds just its frame, as every row did before schema version 6.
+
+A *run* is a series of consecutive publications on one channel that are appended together. Only runs are packed.
 """
 
 from __future__ import annotations
@@ -20,17 +23,23 @@ from typing import Final
 from relay.store.sqlite.checksums import ChecksumMismatch
 
 FRAME_BYTES_MAX: Final = 1024
-"""A run whose frames are larger than this on average gets a row for each, since packing would save little."""
+"""If the average frame in a run exceeds this size, each frame gets its own row, because packing would save little."""
 ROW_BYTES_MAX: Final = 16_384
-"""Runs are merged into one row up to this size. Reading one publication means reading and verifying its whole row."""
+"""The size up to which consecutive runs are merged into one row.
+
+Rows must stay small, because reading one publication means reading and verifying its whole row.
+"""
 SIZE_BYTES: Final = 4
 THIRD_PAGE_BYTES: Final = 1300
 FULL_PAGE_BYTES: Final = 3300
-"""Rows between these sizes can leave up to half of a 4 KiB page unused, so they are divided."""
+"""A row whose size is between ``THIRD_PAGE_BYTES`` and this value is split into smaller rows.
+
+Rows of such a size could otherwise leave up to half of a 4 KiB page unused.
+"""
 
 COUNT: Final = "(more + 1)"
 BYTES: Final = f"(length(frame) - {SIZE_BYTES} * more)"
-"""SQL for the number of publications in a row, and for the total size of their frames."""
+"""An SQL expression for the total size of the frames in a row. ``COUNT`` is the expression for their number."""
 
 
 def frames_per_row(count: int, size: int) -> int:
@@ -46,7 +55,10 @@ def pack(frames: Sequence[bytes]) -> bytes:
 
 
 def unpack(packed: bytes, more: int) -> list[bytes]:
-    """Return the frames of a row. Raises ``ChecksumMismatch`` if the row is too short for ``more``."""
+    """Return the frames of a row, given its ``frame`` and ``more`` columns.
+
+    Raises ``ChecksumMismatch`` if ``packed`` is too short to hold ``more`` sizes.
+    """
     if not more:
         return [packed]
     try:

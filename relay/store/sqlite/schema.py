@@ -24,13 +24,18 @@
 
 Every row with a frame or a session part also has a checksum (see ``checksums``).
 
-Lookup keys start with the realm. The time indexes do not, because they serve trimming, which spans realms. Frames are
-stored in arrival order, by ``id``, and found through an index. Version 1 clustered them by channel, so a commit to 100
-channels wrote a page for each: six times the data, in three times as long.
+The keys that are used for lookups start with the realm. The indexes on time do not, because they are used for trimming,
+which covers all realms at once.
+
+Frames are stored in order of arrival, by ``id``, and are found through an index. Schema version 1 stored them by
+channel instead. A commit to 100 channels then wrote one page per channel, which was six times as much data and took
+three times as long.
 
 The highest offset or message number is stored separately, so that trimming and expiry never cause it to be reused.
-Purging a queue starts a new generation, and purging a channel retires its number. Either is one small write, however
-much data there was.
+
+To purge a queue, the store increments the queue's generation number, which hides all older messages. To purge a
+channel, it stops using the channel's number. In both cases, the purge is one small write however much data there was,
+and the rows are deleted later.
 
 ``PRAGMA application_id`` identifies a file as a relay store, and ``PRAGMA user_version`` holds its schema version.
 """
@@ -49,10 +54,11 @@ PUBLICATIONS: Final = "publications"
 MESSAGES: Final = "messages"
 DEAD_MESSAGES: Final = "dead"
 FORGOTTEN: Final = "forgotten"
-"""The name of the counter that counts deleted channels. ``forgotten.N`` is the counter for slot (shard) N. See
-``relay.store.purge_counters``.
+"""The name of the counter that counts deleted channels (see ``relay.store.purge_counters``).
 
-The counter starts at a random value. If the file is lost, its replacement can therefore be told apart from it.
+The channels that hash to N are counted in ``forgotten.N``, which is added to this base counter.
+
+The base counter starts at a random value, so that clients can tell if the file is lost and replaced by a new one.
 """
 
 ADVANCE: Final = (
@@ -212,7 +218,7 @@ MIGRATIONS: Final = {
 _TO_VERSION_5: Final = "ALTER TABLE publications DROP COLUMN more; PRAGMA user_version = 5;"
 _DROP_CHECKSUMS: Final = "".join(f"ALTER TABLE {each.name} DROP COLUMN checksum;" for each in checksums.TABLES)
 DOWNGRADES: Final = {5: _TO_VERSION_5, 4: f"{_TO_VERSION_5} {_DROP_CHECKSUMS} PRAGMA user_version = 4;"}
-"""Maps version N to the SQL that converts a current file to it, for a cluster node that has not been upgraded yet.
+"""Maps version N to the SQL that converts a current file back to version N.
 
-The file must have no packed rows.
+This is used when a copy is sent to a cluster node that has not been upgraded yet. The file must have no packed rows.
 """

@@ -5,7 +5,8 @@ A snapshot starts with ``format u32 · index u64``, where the index is that of t
     format 1   a full copy: the database file follows. Only these are sent to other nodes.
     format 2   a marker: nothing follows, because the replica's own file durably holds the state up to that index.
 
-A node stores only markers, so it keeps its data once. Earlier releases stored full copies, which are still restored.
+A node's own Raft snapshots are always markers, so its data is not stored twice. Earlier releases stored full copies,
+and those can still be restored.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ def read_copy(path: str, index: int, *, schema: int | None) -> Generator[bytes, 
     """Verify the result of ``make_copy``, yield it as a snapshot, and delete it. Raises ``sqlite3.Error``.
 
     Args:
-        index: A Raft index up to which the copy has every command.
+        index: The index of a Raft log entry. The copy must include every command up to that entry.
         schema: The older schema version to convert the copy to, or None to keep the current one.
     """
     try:

@@ -5,12 +5,14 @@
     committed entry ─▶ apply ─▶ writer: a batch per transaction, with its last index ─▶ ``done``, in order
     export (in another thread) ─▶ chunks ─▶ another node: receive, restore ─▶ its file is replaced
 
-Durability comes from the Raft log, so commits are reported without a sync. After a power failure the file lags slightly
-and the missing entries are applied again. The file is synced before the log is compacted.
+The Raft log already makes every entry durable, so a commit is reported without waiting for a sync. After a power
+failure, the file may lack the latest entries, which are then applied again from the log. The file is synced before the
+log is compacted.
 
-For the same reason, most publications need not wait for a commit at all. While the writer is idle, they get their
-offsets in memory (``ReplicaWriter.buffer``), and the next transaction writes them. Any other operation starts that
-transaction, and so does a read, which therefore sees every entry that has been reported.
+Because the log is durable, most publications do not even have to wait for a commit. If the writer thread is idle, they
+are given their offsets in memory and reported at once (see ``ReplicaWriter.buffer``). These *buffered* entries are
+written by the next transaction. Any other write starts that transaction, and so does any read. A read therefore sees
+every entry that has been reported.
 
 Once damage is found, by a query or by the periodic verification, all reads and writes fail until ``restore`` has
 replaced the file with a copy from another node.
@@ -53,13 +55,16 @@ DAMAGED_SUFFIX: Final = ".damaged"
 """A file that cannot be opened is kept under this name until a copy has arrived from another node."""
 REBUILDING: Final = "this node's copy of the data is damaged and is being rebuilt; try again, or use another node"
 NAMES_MAX: Final = 10_000_000
-"""Limit on the channels, and on the queues, of one group. It is a constant because all nodes must enforce it alike."""
+"""The maximum number of channels, and also of queues, in one Raft group.
+
+It is a constant rather than a setting, because all nodes must enforce the same limit.
+"""
 VIEWS: Final = 4
-"""Each replica gets the configured page cache size and pending-write limit divided by this number."""
+"""The configured page cache size and limit on pending writes are divided by this number to get a replica's share."""
 IDLE_MAX: Final = 1000
 """Maximum number of idle channels returned by one query."""
 BUFFERED_BYTES_MAX: Final = 1 << 20
-"""Buffered entries are written once they reach this size, and at the latest by the next ``tick``."""
+"""Buffered entries are written once their total size reaches this value, or else at the next ``tick``."""
 _UNLIMITED: Final = 1 << 60
 
 log = Logger(namespace="relay.store.sqlite_view")
@@ -123,7 +128,8 @@ class SqliteReplica(SqliteStore):
     """A SQLite store driven by a Raft log. Use ``history`` and ``queues`` only to read, and ``apply`` to write.
 
     Attributes:
-        digest: The index of the latest audit for which a digest has been computed, and that digest.
+        digest: The log index of the latest audit, and the hash of the replica's contents at that index. An audit is a
+            log entry at which all replicas compute this hash, in order to compare their contents.
         diverged: Whether ``damage`` is set because the file disagrees with the other replicas.
     """
 
@@ -213,7 +219,10 @@ class SqliteReplica(SqliteStore):
 
     @property
     def time_ms(self) -> int:
-        """The latest time in the log, by which expired data is deleted."""
+        """The latest time recorded in the Raft log.
+
+        The replica uses it, instead of a clock, to decide what has expired.
+        """
         return self.writer.time_ms
 
     @property
@@ -282,7 +291,10 @@ class SqliteReplica(SqliteStore):
         super().submit(op)
 
     def ask(self, question: ReadOp) -> None:
-        """Queue a read, after writing the buffered entries. While the disk is full, it reads the file without them."""
+        """Queue a read operation, which runs after the buffered entries have been written.
+
+        While the disk is full, those entries cannot be written, so the read runs at once and does not see them.
+        """
         if self._buffered_bytes and self._stopped is None and not self.full:
             self._delayed_reads.append(question)
             self._write_buffered()
@@ -290,7 +302,7 @@ class SqliteReplica(SqliteStore):
             super().ask(question)
 
     def complete(self, ops: Sequence[Op]) -> None:
-        """Report the results of a transaction, after those of the entries that were buffered before it."""
+        """Report the results of any buffered entries, and then those of the operations in a finished transaction."""
         self._report_buffered()
         if ops:
             self._buffered_bytes = 0  # nothing is buffered while an operation is pending, so all of it was written
@@ -328,7 +340,10 @@ class SqliteReplica(SqliteStore):
     # --- buffered entries -----------------------------------------------------------------------------------------
 
     def _buffer(self, op: EntryOp) -> bool:
-        """Apply an entry without a transaction if the writer is idle and can do so. Return whether it did."""
+        """Try to apply an entry in memory, without a transaction, and return whether that succeeded.
+
+        It succeeds only if the writer thread is idle and the entry needs nothing from the file.
+        """
         if self._call_in_loop is None or self._submitted or self.damage or self.failed or self._stopped is not None:
             return False
         if not self._writing.acquire(blocking=False):
@@ -368,7 +383,10 @@ class SqliteReplica(SqliteStore):
         self.submit(CallOp(lambda writer: self._verifier.run(verify), None))
 
     def reject(self, why: str, *, diverged: bool = False) -> None:
-        """Stop using the file until it has been replaced. ``why`` completes a sentence that starts with its name."""
+        """Stop using the file until it has been replaced.
+
+        ``why`` is appended to the file's path to form the error message, as in "PATH is damaged".
+        """
         if not self.damage:
             self.diverged = diverged
             self.damage = f"{self.path} {why}"
@@ -381,7 +399,10 @@ class SqliteReplica(SqliteStore):
             log.warn("{path} could not be read: {error}", path=self.path, error=str(error))
 
     def _explain(self, error: Exception) -> None:
-        """Reject the file if damage explains an unexpected ``error``, and otherwise raise that error."""
+        """Handle an unexpected ``error`` by checking the file for damage.
+
+        If the file is damaged, stop using it. Otherwise raise ``error`` again.
+        """
         cause = error.__cause__ or error
         if is_corrupt(cause):
             self.reject(f"is damaged ({cause})")
@@ -459,7 +480,9 @@ class SqliteReplica(SqliteStore):
         super()._close()
 
     def _replace_file(self, op: RestoreOp) -> None:
-        """Install a received copy. Renaming it needs no additional disk space, and works however damaged the file is.
+        """Replace the database file with a copy from another node.
+
+        The copy is renamed into place, which needs no additional disk space and works however damaged the old file is.
         """
         with self._reading, self._checkpointing, self._copying:
             self._verifier.cancel()
@@ -514,14 +537,18 @@ class SqliteReplica(SqliteStore):
             raise Unavailable(f"{self.path} cannot be copied: {error}") from error
 
     def receive(self) -> snapshots.IncomingCopy:
-        """Start storing what another node's ``export`` yields. This blocks."""
+        """Return an object that stores the chunks from another node's ``export``. This blocks."""
         return snapshots.IncomingCopy(self.path)
 
     def restore(self, chunks: Iterable[bytes], applied: int) -> tuple[int, bool]:
-        """Bring the file up to a snapshot, unless it is sound and ``applied``, its last entry, is at least as new.
+        """Replace the file's contents with the snapshot in ``chunks``, if necessary.
 
-        If the snapshot is a marker for data that this node does not have, the file counts as damaged. Before ``start``,
-        the file is replaced synchronously.
+        ``applied`` is the index of the last entry that was passed to this replica. The file is left alone if it is
+        undamaged and that entry is at least as new as the snapshot.
+
+        A snapshot may be only a marker, which refers to data that is already on this node (see ``snapshots``). If that
+        data is missing, the file is treated as damaged. If ``start`` has not been called yet, the file is replaced
+        before this method returns.
 
         Returns:
             The index of the last entry that the store should contain, and whether the file is being replaced.
