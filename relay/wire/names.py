@@ -205,14 +205,14 @@ class _Node(Generic[T]):
         self.pick: Callable[[list[str]], object] | None = None
         self.wanted: object = None
         start = self.depth - len(segments)
-        places = [place for place, segment in enumerate(segments) if place and segment != "*"]
-        if places:
-            if len(places) == places[-1] - places[0] + 1:
-                self.pick = itemgetter(slice(start + places[0], start + places[-1] + 1))
-                self.wanted = segments[places[0] : places[-1] + 1]
+        indexes = [index for index, segment in enumerate(segments) if index and segment != "*"]
+        if indexes:
+            if len(indexes) == indexes[-1] - indexes[0] + 1:
+                self.pick = itemgetter(slice(start + indexes[0], start + indexes[-1] + 1))
+                self.wanted = segments[indexes[0] : indexes[-1] + 1]
             else:
-                self.pick = itemgetter(*(start + place for place in places))
-                self.wanted = itemgetter(*places)(segments)
+                self.pick = itemgetter(*(start + index for index in indexes))
+                self.wanted = itemgetter(*indexes)(segments)
 
 
 class PatternTable(Generic[T]):
@@ -350,7 +350,7 @@ class PatternTable(Generic[T]):
 def _common(edge: list[str], segments: list[str], start: int) -> int:
     """Return the length of the common prefix of an edge and ``segments[start:]``."""
     length = min(len(edge), len(segments) - start)
-    return next((place for place in range(length) if edge[place] != segments[start + place]), length)
+    return next((index for index in range(length) if edge[index] != segments[start + index]), length)
 
 
 def _split(node: _Node[T], length: int) -> _Node[T]:

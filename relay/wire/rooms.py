@@ -166,11 +166,11 @@ def changed(old: State, found: State, gone: Iterable[Sequence[str]] = ()) -> Sta
         before = old.get(key)
         new[key] = changed(before, value) if type(value) is dict and type(before) is dict else value
     for path in gone:
-        place = new
+        parent = new
         for key in path[:-1]:
-            inner = dict(place[key])
-            place[key] = place = inner
-        del place[path[-1]]
+            inner = dict(parent[key])
+            parent[key] = parent = inner
+        del parent[path[-1]]
     return new
 
 
@@ -179,9 +179,9 @@ def pieces(body: bytes, picture: bool, size: int) -> Iterator[bytes]:
 
     ``picture`` is True for a state update and False for an event.
     """
-    known, count = zlib.crc32(body), -(-len(body) // size)
-    for place in range(count):
-        yield PIECE_HEAD.pack(known, picture, place, count) + body[place * size : (place + 1) * size]
+    checksum, count = zlib.crc32(body), -(-len(body) // size)
+    for index in range(count):
+        yield PIECE_HEAD.pack(checksum, picture, index, count) + body[index * size : (index + 1) * size]
 
 
 class Reassembler:
@@ -196,17 +196,17 @@ class Reassembler:
 
     def add(self, piece: bytes) -> tuple[str, bytes] | None:
         """Add a piece. Return the name and body of the push if it is now complete, and otherwise None."""
-        known, picture, place, count = PIECE_HEAD.unpack_from(piece)
+        checksum, picture, index, count = PIECE_HEAD.unpack_from(piece)
         unfinished = self._pictures if picture else self._events
-        found = unfinished.setdefault((known, count), {})
-        found[place] = piece[PIECE_HEAD.size :]
+        found = unfinished.setdefault((checksum, count), {})
+        found[index] = piece[PIECE_HEAD.size :]
         if len(found) < count:
             if len(unfinished) > UNFINISHED_MAX:
                 del unfinished[next(iter(unfinished))]
             return None
-        del unfinished[known, count]
+        del unfinished[checksum, count]
         body = b"".join(part for _, part in sorted(found.items()))
-        return (STATE if picture else EVENT, body) if zlib.crc32(body) == known else None
+        return (STATE if picture else EVENT, body) if zlib.crc32(body) == checksum else None
 
 
 # Former names, kept for compatibility.

@@ -144,15 +144,15 @@ class FecDecoder:
         return (number % self._code.shards < self._code.data) == (kind == DATA)
 
     def _collect(self, code: ReedSolomon, number: int, packet: bytes) -> list[bytes]:
-        group, place = divmod(number, code.shards)
+        group, index = divmod(number, code.shards)
         if group in self._done:
             return []
         groups = self._groups
         shards = groups.get(group)
         if shards is None:
             shards = groups[group] = {}
-        if place not in shards:
-            shards[place] = packet[6:]
+        if index not in shards:
+            shards[index] = packet[6:]
             self._held += 1
         if len(shards) < code.data:
             while self._held > SHARDS_HELD_MAX:

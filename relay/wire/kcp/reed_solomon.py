@@ -122,12 +122,12 @@ class ReedSolomon:
         Each result is padded to the length of the longest shard used.
         """
         data = self.data
-        places = sorted(shards)[:data]
-        size = max(len(shards[place]) for place in places)
-        matrix = [_unit(place, data) if place < data else self._rows[place - data] for place in places]
+        indexes = sorted(shards)[:data]
+        size = max(len(shards[index]) for index in indexes)
+        matrix = [_unit(index, data) if index < data else self._rows[index - data] for index in indexes]
         solved = _inverted(matrix)
-        held = [shards[place] for place in places]
-        return [_combined(solved[each], held, size) for each in missing]
+        available = [shards[index] for index in indexes]
+        return [_combined(solved[each], available, size) for each in missing]
 
 
 def _combined(factors: Sequence[int], shards: Sequence[bytes], size: int) -> bytes:
