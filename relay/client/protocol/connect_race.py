@@ -93,11 +93,11 @@ class ConnectRace:
 
         ``attempt`` is already trying the first address. Queue an attempt for each of the others.
         """
-        way = self.running.get(attempt)
-        if way is not None and not way.at:
-            first, *others = (msgspec.structs.replace(way, at=place) for place in places)
+        address = self.running.get(attempt)
+        if address is not None and not address.at:
+            first, *others = (msgspec.structs.replace(address, at=ip) for ip in places)
             self.running[attempt] = first
-            if self.way is way:
+            if self.way is address:
                 self.way = first
             self._waiting.extendleft(reversed(others))
             self.next_at = now + self._options.fallback_delay_s
@@ -109,16 +109,16 @@ class ConnectRace:
         self.deadline = self._due[attempt]
         self._effects.append(Chosen(attempt))
         self._effects.extend(Hangup(other, True) for other in self.running)
-        self._waiting.extendleft(way for way in reversed(self.running.values()) if way != self.way)
+        self._waiting.extendleft(address for address in reversed(self.running.values()) if address != self.way)
         self.running = {}
         self.greeted.clear()
         self.next_at = _INF
 
     def out(self, attempt: int, reason: str) -> None:
         """Record the failure of a running attempt or of the winner."""
-        way = self.running.pop(attempt, self.way)
+        address = self.running.pop(attempt, self.way)
         self.greeted.discard(attempt)
-        self._why.append(f"{way}{f' ({way.at})' if way.at else ''}: {reason}")
+        self._why.append(f"{address}{f' ({address.at})' if address.at else ''}: {reason}")
 
     def give_up(self, reason: str) -> None:
         """Abort all running attempts."""

@@ -110,8 +110,8 @@ class Positions:
         if sent is None or sent.kind != kinds.PUBLISH or not sent.flags & kinds.NO_ECHO or reply.get(kinds.REPEATED):
             return
         cursor = self._cursors.get(sent.name)
-        place = reply.get(kinds.EPOCH), reply.get(kinds.OFFSET)
-        if cursor is not None and not cursor.filling and place == (cursor.epoch, cursor.offset + 1):
+        position = reply.get(kinds.EPOCH), reply.get(kinds.OFFSET)
+        if cursor is not None and not cursor.filling and position == (cursor.epoch, cursor.offset + 1):
             cursor.offset += 1
 
     def left_out(self, now: float) -> None:

@@ -112,8 +112,8 @@ class InterestRegistry(Generic[Options]):
     The server's first response is reported to the listener itself, with a ``Resolve`` or ``Reject`` effect. After that,
     the listener gets at most one ``Ended`` effect.
 
-    ``follower`` is a function that returns the ``InterestObserver``, or None. That function is not called until the
-    first listener joins.
+    ``get_observer`` is a function that returns the ``InterestObserver``, or None. It is not called until the first
+    listener joins.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class InterestRegistry(Generic[Options]):
         deadlines: Deadlines,
         options: ClientOptions,
         effects: list[Effect],
-        follower: Callable[[], InterestObserver[Options] | None],
+        get_observer: Callable[[], InterestObserver[Options] | None],
     ) -> None:
         self._join_kind = join_kind
         self._leave_kind = leave_kind
@@ -136,7 +136,7 @@ class InterestRegistry(Generic[Options]):
         self._effects = effects
         self._entries: dict[str, _Entry[Options]] = {}
         self._table: PatternTable[_Entry[Options]] = PatternTable()
-        self._follower: Callable[[], InterestObserver[Options] | None] = follower
+        self._get_observer: Callable[[], InterestObserver[Options] | None] = get_observer
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -287,8 +287,8 @@ class InterestRegistry(Generic[Options]):
         )
         for each in entry.covers:
             each.updated = False
-        follower = self._follower()
-        sent = merged if follower is None else follower.asking(entry.name, merged, entry.known is None)
+        observer = self._get_observer()
+        sent = merged if observer is None else observer.asking(entry.name, merged, entry.known is None)
         message = handshake.write(self._join_kind, sent, name=entry.name)
         entry.request = self._requests.ask(
             message, None, now, timeout_s=float("inf"), fate="drop", forced=True,
@@ -303,9 +303,9 @@ class InterestRegistry(Generic[Options]):
         here = [each for each in covers if entry.wanted.get(each.listener) is each]
         if isinstance(result, Message):
             entry.known = entry.asked
-            follower = self._follower()
-            if follower is not None:
-                follower.confirmed(entry.name, sent, result, now)
+            observer = self._get_observer()
+            if observer is not None:
+                observer.confirmed(entry.name, sent, result, now)
             for each in here:
                 if each.pending is not None:
                     self._confirm(each, result)
@@ -341,9 +341,9 @@ class InterestRegistry(Generic[Options]):
         """Remove an entry that has lost its last listener, and notify the server if necessary."""
         del self._entries[entry.name]
         self._table.remove(entry.name, entry)
-        follower = self._follower()
-        if follower is not None:
-            follower.released(entry.name)
+        observer = self._get_observer()
+        if observer is not None:
+            observer.released(entry.name)
         server_knows = entry.known is not None
         if entry.request is not None:
             server_knows = not self._requests.forget(entry.request) or server_knows
@@ -388,11 +388,11 @@ def subscriptions(
     deadlines: Deadlines,
     options: ClientOptions,
     effects: list[Effect],
-    follower: Callable[[], InterestObserver[handshake.SubscribeOptions]],
+    get_observer: Callable[[], InterestObserver[handshake.SubscribeOptions]],
 ) -> InterestRegistry[handshake.SubscribeOptions]:
     """Create the registry for subscriptions."""
     join, leave = kinds.SUBSCRIBE, kinds.UNSUBSCRIBE
-    return InterestRegistry(join, leave, merge_subscriptions, requests, deadlines, options, effects, follower)
+    return InterestRegistry(join, leave, merge_subscriptions, requests, deadlines, options, effects, get_observer)
 
 
 def registrations(
