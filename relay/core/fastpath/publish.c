@@ -51,6 +51,8 @@ static enum outcome find_members(struct run *run, PyObject **to)
     if (outcome != TAKEN)
         return outcome;
     if (AT(run->route, CachedRoute, remembered) == Py_True) {
+        if (AT(run->hub, Hub, remote_nodes) != Py_None)
+            return leave(run, FOR_CLUSTER); /* every node adds the publication to its own history */
         PyObject *verdict = CALL(can_remember, run->lane, run->session, run->route);
         const bool possible = verdict == Py_True;
         if (done(verdict) < 0 || !possible)

@@ -210,7 +210,7 @@ class FastPath:
     def can_remember(self, session: Session, route: CachedRoute) -> bool:
         """Return whether the channel's in-memory history is certain to accept any batch."""
         plan = self._router.histories.plan(route.name)
-        if plan is None or plan.keep is None or self.hub.remote_nodes is not None:
+        if plan is None or plan.keep is None:
             return False
         store = route.history = cast(IEventHistory, plan.store)
         size = max(BATCH_BYTES_MAX, self.config.limits.frame_bytes_max) + ENTRIES_MAX * len(session.sender.binary)

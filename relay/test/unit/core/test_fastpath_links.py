@@ -17,7 +17,7 @@ from relay.cluster.routing import codec
 from relay.cluster.routing.codec import encode, frame_of, message_record, plain_record
 from relay.cluster.routing.fastpath import DecodeCache
 from relay.config import Config, Timing
-from relay.core.fastpath import extension
+from relay.core.fastpath import extension, route_cache
 from relay.core.observers import MessageObserver
 from relay.errors import RemoteProtocolError
 from relay.test.campaigns.fastpath_fuzz import NARROW
@@ -256,6 +256,15 @@ class PublicationTests(LinksCase):
     def eve_sends(self, *args: Any, **more: Any) -> None:
         self.twins.both(lambda side: self.nodes[side].eve.send(*args, **more))
         self.agree()
+
+    def test_in_memory_history_takes_the_python_path(self) -> None:
+        """Other nodes must store these publications too, and the metric gives that as the reason."""
+        self.eve_sends(kinds.SUBSCRIBE, "kept", {})
+        self.node.eve.take()
+        self.assertEqual(self.sends(*[Message(kinds.PUBLISH, "kept", b"1", kinds.JSON)] * 3), 3)
+        self.assertEqual(len(self.node.eve.take()), 3)
+        core = self.twins.sides[0].core
+        self.assertEqual(route_cache.count_paths(core.gate.lane, core.hub.metrics)["cluster"], 3)
 
     def test_publications_reach_all_nodes_in_order(self) -> None:
         for each in self.nodes.values():
