@@ -1,7 +1,7 @@
 """Transfer filters for message bodies: gzip, zstd, crc32c, md5, and any that applications register.
 
-See ``docs/reference/protocol.md`` section 4, "Bodies". In a list of filters, the outermost filter comes first, which is
-the one that was applied last. A checksum is big-endian and is placed before the body. Decompression is incremental and
+See ``docs/reference/protocol.md`` section 4, "Bodies". In a list of filters, the outermost filter (the one that was
+applied last) comes first. A checksum is big-endian and is placed before the body. Decompression is incremental and
 stops at the size limit, which bounds the cost of a decompression bomb.
 """
 

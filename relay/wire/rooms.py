@@ -4,8 +4,8 @@
            ◀─ push $room.state: StateUpdate  lossy: each is based on a state that the client has confirmed
            ◀─ push $room.event, $room.left   ── call $room.ask, $room.leave, $room.list
 
-A push is a one-way message, and may be lost. The client therefore repeats its input until a state update confirms it,
-and the room bases each update on a state that the client has confirmed.
+A push is a one-way message. The pushes marked as lossy may be lost. The client therefore repeats its input until a
+state update confirms it, and the room bases each update on a state that the client has confirmed.
 
 A delta is a JSON object that is merged into the old state. Objects are merged key by key; any other value, including a
 list, replaces the old one. Deleted keys are listed separately, by their paths, in ``gone``. Null is therefore an

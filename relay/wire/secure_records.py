@@ -34,7 +34,7 @@ REKEY_RECORDS: Final = 2**32
 REKEY_S: Final = 3600.0
 """The maximum lifetime of a key. The I/O layer enforces it by calling ``rekey``."""
 REPLAY_WINDOW: Final = 1024
-"""A datagram is accepted only if its number is less than this far behind the highest number received.
+"""The size of the replay window. A datagram whose number is at least this far below the highest one is rejected.
 
 On a long network path, a UDP packet can be overtaken by a few hundred others.
 """

@@ -10,8 +10,8 @@ Client and server both use it, and it does no I/O. See ``docs/integrations/udp.m
     receive ─▶ reliable: in order, once each · unreliable: on arrival · latest: only the newest of its stream
 
 ``number`` is the packet number, and ``ack`` and ``acks`` acknowledge the peer's packets. For a reliable frame,
-``place`` is its sequence number. A ``latest`` frame is an unreliable frame that supersedes earlier frames with the same
-stream ID, such as a player's position. Its ``place`` holds the stream ID and a counter, 16 bits each.
+``place`` is its sequence number. A ``latest`` frame, such as an update of a player's position, is unreliable and
+supersedes earlier frames with the same stream ID. Its ``place`` holds the stream ID and a counter, 16 bits each.
 
 The caller supplies datagrams and the time (``now``, in seconds on a monotonic clock). It sends the output of
 ``transmit``, and calls ``timer`` when ``next_timer`` is due. ``WINDOW_MAX`` bounds the receive buffer. The caller must
@@ -45,7 +45,7 @@ WINDOW_MIN: Final = 4
 WINDOW_MAX: Final = 1024
 """The maximum number of packets in flight, and also of frames that are buffered out of order.
 
-The receiver ignores a frame that is this far or further ahead of the next frame that it expects.
+The receiver ignores a frame that is at least this far ahead of the next frame that it expects.
 """
 REORDER: Final = 3
 """The packet reordering threshold for loss detection (RFC 9002 section 6.1.1)."""

@@ -223,7 +223,7 @@ class Mux:
         return more, now
 
     def forget(self, stream: Stream) -> None:
-        """Remove a finished stream, and make the growth of its window available to other streams."""
+        """Remove a finished stream. If its window had grown, the extra bytes become available to other streams."""
         del self.streams[stream.id]
         self._spare += stream.window - WINDOW_BYTES
 
