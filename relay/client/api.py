@@ -90,8 +90,8 @@ class Client(QueueCalls):
             channel: The channel name, without wildcards.
             flags: Message flags, such as ``no_echo`` or ``retained``.
             ack: Whether to wait for the server's acknowledgement. If False, the method returns at once unless the send
-                queue is more than half full. If the server then rejects the message, the error is reported to
-                ``on_notice``.
+                queue is more than half full. If the server rejects a message that was sent in this way, the error is
+                reported to ``on_notice``.
             extras: Optional message fields (see ``Extras``). With an ``idempotency_key``, the client resends the
                 message if the session is lost before the response arrives. A channel with history stores such a message
                 only once.

@@ -42,7 +42,7 @@ class TokenRenewer:
         self._interval_s: float | None = None
         self._joined = self._fetching = self._stopped = False
         self._replaced_expired = False
-        """True if the current token is a replacement for an expired one, until the server has accepted it."""
+        """Whether the server has yet to accept a token that was fetched because the previous one had expired."""
 
     def renew(self) -> None:
         """Get a token and send it to the server."""

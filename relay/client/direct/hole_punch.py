@@ -6,8 +6,9 @@
     callee                           detect NAT ─ offer ─▶                           punch             "!" ─ path open
 
 The caller is the client that started the conversation, and the callee is the other client. Each sends an offer that
-contains an ephemeral X25519 public key. The keys that protect the probes and the data are derived from these two. The
-offers travel through the node, and only the node vouches for each side's identity, so the clients must trust it.
+contains an ephemeral X25519 public key. The keys that protect the probes and the data are derived from the two offers.
+The offers travel through the node, and only the node vouches for each side's identity, so the clients must trust the
+node.
 
 The probes may find several working paths. The caller chooses one, and the callee uses the path on which the caller's
 first encrypted record arrives. Data then flows on the socket that found that path.

@@ -111,7 +111,7 @@ class Revoke(msgspec.Struct, frozen=True):
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """Notify a listener that the server or a closing client has ended its subscription, registration or consumer.
+    """Notify a listener that its subscription, registration or consumer has ended, although it did not ask to stop.
 
     ``error`` is None if the client closed normally.
     """

@@ -3,9 +3,10 @@
     data received ── one heartbeat interval ──▶ ping ── 1.5 intervals ──▶ lost
 
 A stream closes when the server process exits, but a datagram transport gives no such signal. The client therefore pings
-over a datagram transport after ``QUIET_S`` of silence, and expects a response within ``ANSWER_S``. The interval doubles
-after each ping, up to the heartbeat interval, and is reset when real traffic arrives. An ICMP "port unreachable" error
-can be forged, so it does not close the connection. Instead, it triggers a ping with the short timeout ``DOUBT_S``.
+over a datagram transport after ``QUIET_S`` of silence, and expects a response within ``ANSWER_S``. The period of
+silence before the next ping doubles each time, up to the heartbeat interval, and is reset when real traffic arrives. An
+ICMP "port unreachable" error can be forged, so it does not close the connection. Instead, it triggers a ping with the
+short timeout ``DOUBT_S``.
 
 After a network outage, TCP may delay its next retransmission for as long as the outage lasted. Reconnecting takes only
 seconds. A stream connection that has been receiving data continuously, as in a game, is therefore also pinged after

@@ -9,7 +9,7 @@ one *entry*, which corresponds to one subscription on the server. An entry has t
 
 Whenever ``known`` differs from ``wanted``, the entry sends a request to the server. It has at most one request pending.
 In a new session, ``known`` is reset, so the entry subscribes again. That request is retried for as long as the node is
-temporarily unavailable. The listeners are ended only if the server rejects it.
+temporarily unavailable. The subscription ends only if the server rejects the request.
 """
 
 from __future__ import annotations
