@@ -34,20 +34,23 @@ class PeerBackpressure:
         self._wheel = wheel
         self._paused: dict[Any, None] = {}
 
-    def has_room(self, neighbour: PeerNode, message: Message, record: bytes, sender: Any) -> bool:
+    def has_room(
+        self, neighbour: PeerNode, message: Message, record: bytes, sender: Any, realm: str = "", target: bytes = b""
+    ) -> bool:
         """Return whether ``record`` fits in the send queue of the peer ``neighbour``.
 
-        If the queue is more than half full, also pause ``sender``, the ``Session`` that sent the message.
+        If the queue is more than half full, also pause ``sender``, the ``Session`` that sent the message. A saved
+        ``latest`` message replaces only an earlier one for the same ``realm`` and encoded ``target``.
         """
         waiting = self._batcher.waiting_bytes(neighbour)
         if waiting * 2 > self._queue_bytes_max and sender is not None and sender.peer is not None:
             self._pace(sender.peer)
         if not waiting or waiting + len(record) <= self._queue_bytes_max:
             return True
-        if message.flags & LATEST and len(neighbour.latest) < LATEST_MAX:
+        if record and message.flags & LATEST and len(neighbour.latest) < LATEST_MAX:
             if not neighbour.latest:
                 self._wheel.after(PACE_S, partial(self._catch_up, neighbour))
-            neighbour.latest[latest_key(message) or ""] = record
+            neighbour.latest[realm, target, latest_key(message)] = record
         return False
 
     def space(self, peer: PeerNode) -> int:

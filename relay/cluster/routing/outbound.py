@@ -158,7 +158,7 @@ class RemoteNodes:
         for each in recipients:
             # Fast path: a peer with an empty queue needs no backpressure check.
             if len(record) < each.frame_bytes_max and (
-                not each.busy or self.backpressure.has_room(each, message, record, sender)
+                not each.busy or self.backpressure.has_room(each, message, record, sender, realm, target)
             ):
                 self._batcher.send(each, record)
             else:

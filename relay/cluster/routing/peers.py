@@ -121,7 +121,8 @@ class PeerNode:
         self.away = True  # It has been unusable, and the observer has not been notified of its return.
         self.fresh = False  # It has sent its interest since the link came up.
         self.busy = False  # Data for it is waiting in the transport.
-        self.latest: dict[str, bytes] = {}  # The newest event of each key that was held back by congestion.
+        # For each realm, target and key, the newest message that was held back by congestion.
+        self.latest: dict[tuple[str, bytes, str | None], bytes] = {}
         self.sent = 0
         self.dropped = 0  # Messages that did not fit.
         self.frame_bytes_max = BATCH_BYTES_MAX

@@ -435,6 +435,19 @@ class LinkTests(MessageTestCase):
                 theirs = self.all.messages[neighbour.node].interest
                 self.assertEqual(neighbour.known.bits, theirs.bits)
 
+    def test_congestion_keeps_the_latest_message_for_each_target(self):
+        cluster = self.cluster(2, queue_bytes_max=10_000)
+        ann, receivers = cluster.guest(1, "ann"), {user: cluster.guest(2, user) for user in ("bob", "eve")}
+        cluster.transports[1].held.add(2)
+        for number in range(30):
+            for user in receivers:
+                ann.send(kinds.PUSH, "position", bytes([number]) * 1000, seq=0, flags=kinds.LATEST, user=user)
+            cluster.settle()
+        cluster.transports[1].held.clear()
+        cluster.transports[1].carry(2)
+        cluster.settle(0.5)
+        self.assertEqual([self.bodies(each, kinds.PUSH)[-1][0] for each in receivers.values()], [29, 29])
+
     def test_full(self):
         """A node that takes nothing: its senders slow down, then events are left out, the newest of a key kept."""
         cluster = self.cluster(2, queue_bytes_max=10_000)
