@@ -387,7 +387,9 @@ def mask_secrets(config: Config) -> Config:
     """
 
     def mask(secret: str | SecretRef, path: Path) -> str | SecretRef:
-        return MASK if isinstance(secret, str) and secret else secret
+        if not isinstance(secret, str):
+            return secret
+        return MASK if secret else ""  # a plain string, because msgspec cannot encode a SecretText
 
     found = _with_secrets(config, (), mask, redaction.masked_setting)
     assert isinstance(found, Config)
