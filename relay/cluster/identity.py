@@ -12,8 +12,8 @@ cluster directory::
                  acknowledgements.
     used         Whether the Raft log has ever been written to. If it has, an empty log means that the log was deleted.
     founders     The voters that bootstrapped the cluster. Set after the bootstrap, or when this node joins.
-    level        The cluster's feature level (see ``feature_level``). A file with a level has version 2, so that a
-                 release without feature levels refuses the directory.
+    level        The cluster's feature level (see ``feature_level``). A file with a level has version 2. Older
+                 releases, which do not know about feature levels, accept only version 1 and so refuse the directory.
 
 All parent directories are synced before the file is first written. Otherwise a power failure could lose one of those
 directories, and the file with it.

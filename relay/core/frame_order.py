@@ -42,7 +42,10 @@ HISTORY: Final = "history"
 QUEUE: Final = "queue"
 """The store for queue messages."""
 LAST_VALUES: Final = "last values"
-"""The store for last values. A write counts only if the publisher has asked for a confirmation."""
+"""The store for last values.
+
+A write to this store delays later frames only if the publisher has asked for a confirmation.
+"""
 NOTHING: Final = Message(0)
 """A placeholder for backlog entries that are callbacks rather than frames."""
 

@@ -6,16 +6,17 @@ A request may contain a literal name or a *pattern*. A literal name is allowed i
 allowed only if a permission matches every name that the pattern matches. For example, subscribing to ``room.*``
 requires the permission ``room.*``, ``room.**`` or ``**``. The permission ``room.1`` is not enough.
 
-``{user}`` in a pattern expands to the session's user name. The name always stays within one segment and never acts as a
-wildcard. The name is escaped in the same way as in every client protocol (``relay.wire.names``): ``%``, ``.`` and ``*``
+``{user}`` in a pattern expands to the session's user name. The user name always stays within one segment and never acts
+as a wildcard. It is escaped in the same way as in every client protocol (``relay.wire.names``): ``%``, ``.`` and ``*``
 become ``%25``, ``%2E`` and ``%2A``, and a ``$`` at the start of the pattern becomes ``%24``. Users named ``ann.admin``,
 ``**`` or ``$sys`` therefore gain no extra access. Patterns containing ``{user}`` allow nothing while the session has no
 user.
 
 ``{room}`` expands to each room that the session is in (``relay.rooms``), for the actions in ``IN_ROOMS``.
 
-When the target is a user, its name is not escaped: :meth:`Permissions.allows_user` matches the patterns against the
-segments of the raw name, and the bare pattern ``{user}`` matches the session's own user.
+Some actions, such as a push, can be addressed to a user. For these, :meth:`Permissions.allows_user` matches the
+patterns against the segments of the target's user name, without escaping it. The bare pattern ``{user}`` matches the
+session's own user.
 
 The server makes its decisions in ``relay.core.authorization``; ``Permissions.allows`` and the related methods are for
 plugins and handlers.

@@ -25,7 +25,7 @@ class IPeer(Interface):
     ``key``, frames that have an expiry time, and frames that are marked as droppable. A frame can no longer be dropped
     once it has reached a lower-level buffer, such as the socket's. If a peer is able to keep those buffers small, it
     should provide a method ``freshen()`` that does so, and set its attribute ``fresh`` to False. The core then calls
-    ``freshen()`` before it sends the first such frame.
+    ``freshen()`` before it first sends a frame that may be dropped.
     """
 
     transport: str = Attribute("tcp, tls, unix, ws, wss …: the label of the transport.")
@@ -60,7 +60,10 @@ class IPeer(Interface):
         """Return the number of bytes waiting to be passed to the transport."""
 
     def unsent() -> int:
-        """Return the number of session frames that never reached the transport. Always 0 while it is connected."""
+        """Return how many of the session's frames never reached the transport.
+
+        The result is 0 while the connection is open, because the frames may still be written.
+        """
 
     def hung_up() -> bool:
         """Return whether the client is known to have closed the connection, even if some of its data is unread."""

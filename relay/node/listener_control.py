@@ -1,8 +1,8 @@
 """Starts and stops listeners at run time through the admin API.
 
-These changes override the configuration file until the node stops, and survive a reload. If the file later defines a
-listener that was started at run time, the file's version takes over. When a stopped listener is started again, it uses
-the settings that are in the file at that time.
+These changes override the configuration file until the node stops, and survive a reload. If a listener was added at run
+time and the file later defines one with the same name, the file's definition replaces it. When a stopped listener is
+started again, it uses the settings that are in the file at that time.
 
 A listener in ``standby_listeners`` is configured but stays closed until it is started. It too uses the file's current
 settings. In every other respect, it is treated like a listener that was added at run time.

@@ -181,7 +181,8 @@ class Peer(BufferedPeer):
     async def challenge(self, question: Any) -> Any:
         """Send an authentication challenge and return the response.
 
-        Reading is resumed until the response arrives, and is then paused again.
+        Reading is paused during authentication. This method resumes reading so that the response can arrive, and then
+        pauses it again.
         """
         if self._line is None:
             raise Unsupported(f"{self.dialect} has no challenges")

@@ -23,7 +23,10 @@ _OPTION: Final = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 
 
 def shrink_send_buffer(io: Any, unsent_bytes_max: int) -> None:
-    """Minimize the unsent data that the transport ``io`` and the kernel buffer. ``io`` may be wrapped in TLS."""
+    """Minimize the unsent data held by the kernel and by the transport ``io``.
+
+    ``io`` may be wrapped in TLS.
+    """
     io = getattr(io, "below", io)
     while isinstance(io, ProtocolWrapper):
         io = io.transport

@@ -215,11 +215,12 @@ def denied(
 def located(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | None:
     """Determine the client's real address, and record it in ``arrival``.
 
-    Return an HTTP status and a message if the client is behind a proxy and may not connect. Otherwise return None.
+    If a proxy has forwarded the real address, that address is checked too. Return an HTTP status and a message if it
+    may not connect or has too many connections. Otherwise return None.
 
-    A web page that reaches this host through DNS rebinding is not treated as local, so it needs a token to log in. Its
-    connection is still accepted here. Browsers hide the status of a failed upgrade, so the page could not otherwise
-    learn why it was rejected.
+    A web page that reaches this host through DNS rebinding is not treated as local, so it needs a token to log in.
+    Without a token, the page is rejected at login rather than here. Browsers hide the HTTP status of a failed upgrade,
+    so a rejection here could not tell the page the reason.
     """
     client = arrival.listener_context.locality.client(arrival.host, headers, arrival.local)
     arrival.local = client.local

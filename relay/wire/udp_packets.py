@@ -1,11 +1,16 @@
 """The datagram formats of relay over UDP, and the stateless cookies that validate a client's address.
 
-See ``docs/integrations/udp.md``.
+See ``docs/integrations/udp.md``. The first byte of a datagram is its type. The other fields follow in this order, with
+their sizes in bytes in parentheses:
 
-    01 hello   version u8 · nonce 8 · cookie 24 · n u16 · secure n · zeros
-    02 retry   nonce 8 · cookie 24
-    03 accept  nonce 8 · connection 8 · n u16 · secure n
-    04 packet  connection 8 · content            05 finish  connection 8 · secure         06 gone  connection 8
+    01 hello    version (1), nonce (8), cookie (24), length of ``secure`` (2), ``secure``, zero padding
+    02 retry    nonce (8), cookie (24)
+    03 accept   nonce (8), connection ID (8), length of ``secure`` (2), ``secure``
+    04 packet   connection ID (8), content
+    05 finish   connection ID (8), ``secure``
+    06 gone     connection ID (8)
+
+``secure`` is a handshake message of the secure channel, which encrypts the connection.
 """
 
 from __future__ import annotations

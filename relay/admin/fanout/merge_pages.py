@@ -9,9 +9,10 @@ when rows are added or removed.
 
 Some lists are sorted by a count, such as a channel's number of subscribers, and several nodes may have a row for the
 same channel. The row is sorted by the highest count on any single node, but it displays the sum over all nodes. To
-compute that sum, the row is requested by name from each node whose page did not include it. This may reveal that the
-row has an even higher count on one of those nodes, and belongs before the cursor. In that case it has already appeared
-on an earlier page, and is skipped.
+compute that sum, the row is requested by name from each node whose page did not include it.
+
+One of those nodes may have omitted the row because its count there is so high that it sorts before the cursor. In that
+case the row has already appeared on an earlier page, and is skipped.
 """
 
 from __future__ import annotations

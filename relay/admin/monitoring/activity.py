@@ -1,8 +1,8 @@
 """Recent rates of individual channels and queues, for the console's lists and charts.
 
 A sample is taken every ``STEP_S`` seconds and kept for ten minutes. Queue rates come from the counters that
-``/metrics`` already needs, so they add no cost per message. Channels have no such counters. Their publications are
-counted only for a limited time after a caller has requested channel rates.
+``/metrics`` already needs, so they add no cost per message. Channels have no such counters. Counting their publications
+starts when a caller requests channel rates, and stops ``WATCH_S`` seconds after the last such request.
 """
 
 from __future__ import annotations

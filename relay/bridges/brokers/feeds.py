@@ -1,7 +1,8 @@
 """Feeds, which supply the records that a sink writes to a broker.
 
-``OutboxFeed`` reads publications and lifecycle events from a durable outbox. ``QueueFeed`` reads messages from one of
-relay's queues.
+A *sink* is the part of a bridge that writes to the broker. ``OutboxFeed`` reads publications and lifecycle events from
+an *outbox*, which stores them durably until the broker confirms them. ``QueueFeed`` reads messages from one of relay's
+queues.
 """
 
 from __future__ import annotations

@@ -62,7 +62,10 @@ class Source(Protocol):
 
 
 class ChunkSender(NamedTuple):
-    """Sends the pieces of one chunk on one path. ``send`` returns the receiver's new window size."""
+    """Sends one chunk over one path, in pieces of up to ``piece_bytes``.
+
+    ``send`` returns the receiver's new window size.
+    """
 
     path: str
     piece_bytes: int
@@ -96,7 +99,8 @@ class FileTransfer:
     Args:
         over: Returns whether the client is closed, in which case retrying is pointless.
         patience_s: How long to keep retrying without progress.
-        wait: Whether to retry even if the first offer fails.
+        wait: Whether to retry before the destination has accepted any offer. By default, an error at that stage ends
+            the transfer.
     """
 
     def __init__(

@@ -1,8 +1,9 @@
 """A mapping from keys to bitmasks that avoids long resizing pauses.
 
-A dict copies all of its entries when it grows, which takes 4 ms at 87,000 keys. Dicts that hold the same keys all grow
-at the same moment, so their pauses add up. ``ShardedBitmaskDict`` therefore splits a large table into ``PARTS`` smaller
-dicts (shards), which grow at different times. A small table is kept in a single dict, in insertion order.
+A dict copies all of its entries when it grows, which takes 4 ms at 87,000 keys. If several dicts are given the same
+keys, they all grow at the same moment, and their pauses add up. ``ShardedBitmaskDict`` therefore splits a large table
+into ``PARTS`` smaller dicts (shards), which grow at different times. A small table is kept in a single dict, in
+insertion order.
 """
 
 from __future__ import annotations

@@ -6,7 +6,8 @@ created in the same transaction as the slot map, which assigns data to Raft grou
 therefore always sees the plan too.
 
 The nodes then import their data in the order of their node numbers, and record their progress in their keys. No client
-can write until they have finished, so the imported histories can keep their epochs and offsets.
+can write until all imports have finished. The imported histories therefore cannot conflict with new publications, and
+can keep their epochs and offsets.
 """
 
 from __future__ import annotations

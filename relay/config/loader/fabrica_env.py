@@ -1,7 +1,8 @@
 """Reads the environment variables with which Fabrica Net describes a deployment.
 
-The variables have generic names, such as ``OFFLINE``, that other software may use too. They are therefore read only if
-the node serves Fabrica or Janus clients, and they change only settings that still have their default value.
+Fabrica Net is a third-party networking library for games, and Janus is its gateway. The variables have generic names,
+such as ``OFFLINE``, that other software may use too. They are therefore read only if the node serves Fabrica or Janus
+clients, and they change only settings that still have their default value.
 """
 
 from __future__ import annotations

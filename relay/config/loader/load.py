@@ -317,8 +317,8 @@ RESTART: Final = (
 def differences(old: Config, new: Config) -> tuple[list[str], list[str]]:
     """Return two lists of changed settings: those that take effect at once, and those that need a restart.
 
-    Listeners are compared by name, as in ``listeners.web``. Any other list counts as one setting. Changing a listener's
-    address needs no restart, because the listener can be replaced.
+    Each listener is compared separately, and is reported under its name, such as ``listeners.web``. Any other list
+    counts as one setting. Changing a listener's address needs no restart, because the listener can be replaced.
     """
     changed: list[str] = []
     _compare(old, new, "", changed)
@@ -383,7 +383,7 @@ def _secret_text(secret: str | SecretRef, path: Path, environ: Mapping[str, str]
 def mask_secrets(config: Config) -> Config:
     """Return ``config`` for display, with literal secrets replaced by asterisks.
 
-    References are left unchanged, and so are empty secrets, which asterisks would turn into passwords.
+    References are left unchanged. An empty secret stays empty, because asterisks would make it look as if it were set.
     """
 
     def mask(secret: str | SecretRef, path: Path) -> str | SecretRef:

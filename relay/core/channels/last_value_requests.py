@@ -1,8 +1,11 @@
 """Sends last values (retained messages) to new subscribers and in response to ``last_values`` requests.
 
-    subscribe {retained}       ◀ reply, then an event with the flag ``retained`` for each value, then live events
-    last_values {after, limit} ◀ reply more   one per value, sorted by name: its ``name``, body and fields
-                               ◀ reply        {next}; if not empty, pass it as ``after`` to get the next page
+A subscribe request with the option ``retained`` first gets its reply. Each last value then follows as an event with the
+flag ``retained``, and live events come after those.
+
+A ``last_values`` request has the options ``after`` and ``limit``, and gets one page of values, sorted by channel name.
+Each value is a reply with the flag ``more``, and carries the channel's name and the value's body and fields. The final
+reply contains ``next``. If ``next`` is not empty, pass it as ``after`` to get the next page.
 
 Reading last values requires permission to subscribe to the channel or pattern. Each page is sent only after the client
 has read the previous page.

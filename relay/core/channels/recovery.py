@@ -10,9 +10,9 @@
            send the live events buffered since the last read, skipping duplicates ──▶ live
 
 The session is subscribed from the start, and ``event_filters.choose`` passes its live events to the recovery. The
-recovery buffers these events, but discards them whenever it starts another read, since the history has them too.
-However many events the client missed, the recovery therefore needs memory only for one page and for the events that
-arrive during one read.
+recovery buffers these events, but empties the buffer whenever it starts another read. Nothing is lost, because the
+buffered events are also in the history and will be read from there. However many events the client missed, the recovery
+therefore needs memory only for one page and for the events that arrive during one read.
 
 The first read determines the reply's ``recovered`` flag, which promises the client all the events that it missed. A
 later read may still fail to return them, because the history was trimmed or the store failed. In that case, the session

@@ -44,7 +44,10 @@ class SettlementHandler:
     # --- requests from consumers --------------------------------------------------------------------------------------
 
     def ack(self, consumer: Consumer, number: int, done: Done | None = None) -> None:
-        """Acknowledge a message. Raises ``NotFound`` if the consumer does not hold it. Call ``Queue.run`` next."""
+        """Acknowledge a message. Raises ``NotFound`` if the consumer does not hold it.
+
+        Call ``Queue.run`` afterwards to deliver more messages.
+        """
         if consumer.claimed and number in consumer.claimed and self._settled_before(consumer, number, done):
             return
         entry = self._held(consumer, number)
@@ -57,8 +60,8 @@ class SettlementHandler:
     ) -> None:
         """Retry a message after ``delay_s`` seconds, or after the queue's backoff if that is None.
 
-        If ``dead`` is true, dead-letter the message instead. Raises ``NotFound`` if the consumer does not hold it. Call
-        ``Queue.run`` next.
+        If ``dead`` is true, dead-letter the message instead. Raises ``NotFound`` if the consumer does not hold the
+        message. Call ``Queue.run`` afterwards to deliver more messages.
         """
         entry = self._held(consumer, number)
         if dead:

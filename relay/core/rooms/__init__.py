@@ -7,8 +7,11 @@
             ── inputs, away, back, MemberCall, LeaveRequest ───────────────▶          └▶ snapshots
             ◀─ state snapshots, events, left; a heartbeat every second ─────
 
-The module ``messages`` defines these messages, and ``transport`` carries them, even within one node. A gateway learns a
-room's location from the messages it receives, and a room finds a session by its ID. Rooms and sessions can therefore
-migrate without notifying each other. ``manager`` assembles the components, ``room_types`` validates the application's
-classes, and ``migration`` serializes rooms.
+``gateway`` connects a node's sessions to rooms, ``matchmaking`` chooses a room, ``host`` holds a node's rooms, and
+``runner`` runs one of them.
+
+The module ``messages`` defines the messages in the diagram, and ``transport`` carries them, even within one node. A
+gateway learns a room's location from the messages it receives, and a room finds a session by its ID. Rooms and sessions
+can therefore migrate without notifying each other. ``manager`` assembles the components, ``room_types`` validates the
+application's classes, and ``migration`` serializes rooms.
 """

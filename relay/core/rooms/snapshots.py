@@ -45,7 +45,7 @@ class MemberState:
         self.told: tuple[int, State] | None = None
         """The value of ``taken`` and the room state that were sent in the latest snapshot.
 
-        ``news`` is the tick at which either of the two last changed.
+        ``news`` is the tick at which this pair last changed.
         """
         self.news = 0
 

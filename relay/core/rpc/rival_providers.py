@@ -3,11 +3,11 @@
 A procedure with the ``single`` policy may have only one provider in the cluster. During a partition, however, each side
 may accept its own. When the nodes reconnect, the conflict is resolved in two steps:
 
-- A provider whose client is disconnected is removed at once, because the other provider is probably the same client
-  with a new session.
+- A provider whose client is disconnected is removed at once. That client has probably started a new session on the
+  other side of the partition, and registered the competing provider itself.
 - If both providers are connected, the provider on the node with the higher number is kept.
 
-The client of a removed provider receives an ``unregister`` frame.
+When a provider is removed, its client receives an ``unregister`` frame.
 """
 
 from __future__ import annotations

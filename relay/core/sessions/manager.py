@@ -158,8 +158,8 @@ class SessionManager:
     def server_subscriptions(self, session: Session) -> dict[str, str]:
         """Return the channels that the server subscribes a session to, and the session's role in each.
 
-        The channels come from the session's identity, from the channel rules, and from the subscriptions made for the
-        session's user.
+        The channels have three sources: the ``subscriptions`` in the session's identity, the channel rules that list
+        the user in ``subscribe_for``, and the user's channel memberships.
         """
         wanted = dict.fromkeys(session.identity.subscriptions, "")
         for rule in self._hub.config.channels:

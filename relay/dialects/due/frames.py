@@ -2,8 +2,9 @@
 
     u32 size of the rest │ u8 header (0x80: heartbeat) │ route │ seq │ payload
 
-A heartbeat ends after the header, or carries the server's time as an i64. The byte order and the sizes of route and seq
-are configurable. Route 7 maps to the name ``due.7`` unless the route table gives it another name.
+``route`` is a number that says what the message is for, and ``seq`` is a sequence number. A heartbeat ends after the
+header, or carries the server's time as an i64. The byte order and the sizes of route and seq are configurable. Route 7
+maps to the name ``due.7`` unless the route table gives it another name.
 """
 
 from __future__ import annotations

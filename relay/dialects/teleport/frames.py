@@ -1,6 +1,6 @@
 """Encodes and decodes the frames of each Teleport and erpc version.
 
-Numbers are big-endian::
+Teleport is a Go RPC framework, which is called erpc from version 6 on. Numbers are big-endian::
 
     u32 total size │ mark │ u8 count, filter IDs │ filtered: seq, u8 type, route, status, meta, u8 codec, body
 
@@ -251,8 +251,8 @@ def write(version: Version, frame: Frame) -> bytes:
 def _json_content(frame: Frame) -> bytes:
     """Encode the content of a JSON frame.
 
-    The content is fully escaped. erpc requires that when it reads a frame, although it does not do so when it writes
-    one.
+    The content is fully escaped. erpc requires full escaping in the frames that it reads, although the frames that it
+    writes are only partly escaped.
     """
     status, meta = _status_query(frame.status).decode(), _query(frame.meta or {}).decode()
     head = msgspec.json.encode(_JsonHeader(int(frame.seq), frame.type, frame.route, status, meta, frame.codec))

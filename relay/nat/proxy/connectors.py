@@ -46,7 +46,8 @@ class DynamicBackend:
     """A backend together with its connector. Tunnels, for example, register such backends at run time.
 
     ``name`` is unique among the backends registered together. If ``shared`` is False, connections to the backend are
-    not reused. This is necessary if the backend is told the client's address when a connection opens.
+    not reused. This is necessary if the backend is told the client's address only when a connection opens. On a reused
+    connection, the backend would attribute every request to the first client.
     """
 
     name: str

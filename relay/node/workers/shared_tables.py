@@ -55,7 +55,7 @@ class WorkerTables:
     def serve_cluster(self, work: InternalRpc, shared: ReplicatedTables) -> None:
         """Register worker 0's RPC handlers for a node that is part of a cluster.
 
-        In a cluster, Raft orders the changes, and rows are identified by the cluster's keys.
+        In a cluster, Raft orders the changes, and a row's name is the key under which ``shared`` reports it.
         """
 
         def put(worker: int, row: tuple[str, str, bytes], answer: Answer) -> None:

@@ -193,7 +193,7 @@ class GroupLog:
         return self._base + 1
 
     def last_index(self) -> int:
-        """Return the index of the newest entry, or the compaction point if the log is empty."""
+        """Return the index of the newest entry, or of the last dropped entry if the log is empty."""
         return self._base + len(self._terms)
 
     def term(self, index: int) -> int:

@@ -117,7 +117,7 @@ class SegmentScan:
 
         It does if its first record is valid, or if it has a valid mark record anywhere.
 
-        An unused segment in which a bit has flipped therefore still counts as empty.
+        Other non-zero bytes are ignored, so that a flipped bit cannot make an unused segment look used.
         """
         salt = self.segment.salt
         return isinstance(decode_record(self.data, HEADER_BYTES, salt), Record) or (
@@ -286,8 +286,8 @@ def _rewrite(segments: list[Segment], last_writes: list[int]) -> None:
     durable, and a sync alone may not achieve that. If the process exited because fdatasync failed, the kernel has
     marked the pages clean without writing them.
 
-    Only the last write can be affected. It may have been the end record of the previous segment, so the last write in
-    that segment is repeated too.
+    Only the last write can be affected. That write is either in the newest segment, or is the end record of the segment
+    before it. The last write in each of these two segments is therefore repeated.
     """
     for segment, start in list(zip(segments, last_writes, strict=True))[-2:]:
         if start < segment.end:

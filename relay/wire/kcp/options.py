@@ -6,8 +6,10 @@
     default    0        20 ms     3       0    512     -     general use; shares a path fairly
     bulk       0        20 ms     3       0    1024    -     files; large windows for long paths
 
-``FEC`` is the ratio of data packets to parity packets for error correction. ``nc`` disables congestion control. If it
-is set, the pacing limit ``rate_bytes_max`` must be set too, because nothing else would limit the sending rate.
+``nodelay`` shortens the retransmission timeouts. ``interval`` is the minimum margin that a timeout adds to the
+round-trip time. ``FEC`` is the ratio of data packets to parity packets for error correction. ``nc`` disables congestion
+control. If it is set, the pacing limit ``rate_bytes_max`` must be set too, because nothing else would limit the sending
+rate.
 """
 
 from __future__ import annotations

@@ -2,9 +2,15 @@
 
 The tunnel client sends to the tunnel's public port, the same port that external clients use. Its packets start with an
 8-byte marker, by which the node distinguishes them from the packets of external clients. Each datagram is split into
-pieces small enough for any network path. If one piece is lost, the whole datagram is lost. A packet contains::
+pieces small enough for any network path. If one piece is lost, the whole datagram is lost.
 
-    mark 8 bytes · secure channel record( flow u32 · number u32 · index u8 · count u8 · piece )
+A packet consists of the marker and one encrypted record of the secure channel. The record contains::
+
+    flow    u32   the flow that the datagram belongs to
+    number  u32   the datagram's sequence number
+    index   u8    the position of this piece in the datagram
+    count   u8    the number of pieces in the datagram
+    piece         the data
 
 A *flow* is the traffic of one external client. Flow 0 is reserved for probes, which test the path: the tunnel client
 sends one byte, and the node echoes it. The byte is 1 if the tunnel client has recently received a packet from the node.

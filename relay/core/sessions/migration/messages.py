@@ -24,8 +24,8 @@ CHUNK_BYTES: Final = 131_072
 EXACT_S: Final = 2.0
 """How long a migration waits for a node's histories to be up to date. This is longer than a Raft election.
 
-After this time, the migration proceeds anyway. The client may then miss events, but it can detect that from their
-offsets, which is better than losing the session.
+After this time, the migration proceeds anyway. The client may then miss events, and can detect the gap from the
+offsets. Such a gap is better than losing the session.
 """
 LENGTH_BYTES: Final = 4
 
@@ -58,8 +58,8 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
         move: The unique name of this migration attempt.
         waited_s: The age of the client's hello.
         given_up: Whether to close the session instead, because its client is starting a new one.
-        confirms: Whether the requesting node supports challenges. A challenge asks it to repeat the request, to confirm
-            that its client is still waiting (see ``lookup``).
+        confirms: Whether the requesting node supports challenges. A challenge asks the requesting node to repeat the
+            request, as confirmation that the client is still waiting (see ``lookup``).
         challenged_s: If this request answers a challenge, the time that the challenge contained. It was measured on the
             clock of the challenging node.
     """

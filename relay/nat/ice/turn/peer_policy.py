@@ -1,12 +1,13 @@
 """Decides which peer addresses the TURN server may relay to.
 
-``allow`` and ``deny`` are lists of networks in the TURN settings, and ``address_policy`` defines the scope ``never``.
-The first row that matches the peer's address applies:
+``allow`` and ``deny`` are lists of networks in the TURN settings. The scope ``never`` covers multicast, reserved and
+similar addresses (see ``address_policy``). A *relay address* is one of the TURN server's own ``addresses``, or its
+``public_address``. The first row that matches the peer's address applies:
 
     Peer address                                       Allowed destinations
     in ``deny``, or of scope ``never``                 none
     of this host, and listed in ``allow`` as a /32     all ports except the node's listening ports
-    the address of the relayed ports                   other allocations on this node
+    a relay address                                    other allocations on this node
     any other address of this host                     none
     public, or in ``allow``                            all ports
     loopback, link-local or private                    none

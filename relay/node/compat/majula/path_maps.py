@@ -1,6 +1,9 @@
-"""Majula's dynamic proxy, which maps paths of the API's listeners to servers behind linked nodes.
+"""Majula's dynamic proxy, which forwards HTTP requests to servers that are reached through other Majula nodes.
 
-A map forwards the requests under one path, and is implemented as a backend pool in relay's reverse proxy. If several
+Majula is a third-party messaging network that relay can join. The proxy runs on the listeners that serve Majula's HTTP
+API.
+
+A *map* forwards the requests under one path, and is implemented as a backend pool in relay's reverse proxy. If several
 maps match a request, the one with the longest path is used. Ties go to the map with the most conditions.
 
 A condition tests one query parameter. ``VALUE`` matches only that value, ``~VALUE`` matches every other value, and ""

@@ -38,7 +38,7 @@ UNKNOWN_HOST: Final = "0.0.0.0"
 class StreamSocket(protocol.Protocol):
     """Joins a TCP connection to a Majula stream.
 
-    ``stub`` is the local end of the stream. It stays paused until the TCP connection has been made.
+    ``stub`` is the local end of the stream. The stream stays paused until the TCP connection has been made.
     """
 
     transport: Any
@@ -167,7 +167,7 @@ class TargetConnector:
 
 
 class PortForwarder(protocol.ServerFactory):
-    """Forwards each connection to a local port to a target on another node."""
+    """Accepts connections on a local port, and forwards each of them to a target on another node."""
 
     noisy = False
 

@@ -37,8 +37,8 @@ No real process has this name, so the nodes treat the sessions as orphaned and t
 NEVER_MS: Final = 1 << 52
 """A delivery time in the distant future.
 
-A dead letter is imported by enqueuing it and then moving it. This time keeps a running queue from delivering it in
-between.
+A dead letter is imported in two steps: it is enqueued as an ordinary message, and then moved to the dead letters. The
+message is given this delivery time so that a running queue does not deliver it between the two steps.
 """
 _NO_LIMIT: Final = 1 << 62
 
