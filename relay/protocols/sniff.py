@@ -5,7 +5,7 @@
     relay.secure   D2 52 4C 53 (D2 'RLS')      docs/integrations/secure-channel.md
     relay.tunnel   D2 52 4C 54 (D2 'RLT')      docs/guides/tunnels.md
     relay.json     7B ({)                      docs/reference/protocol.md section 1
-    wamp.raw…      7F, a limit and serializer  RawSocket (https://wamp-proto.org)
+    wamp.raw…      7F and one byte of options  RawSocket (https://wamp-proto.org)
     mqtt           10                          CONNECT (MQTT 5 section 3.1)
     http           a method and a space        RFC 9110 section 9.1
     proxy          a capital letter            any HTTP method
@@ -46,8 +46,8 @@ PREFIXES: Final[dict[str, tuple[bytes, ...]]] = {
 _ALL: Final = {**PREFIXES, PROXY: PROXY_FIRST, STUN: (b"\x00",)}
 """The prefixes of all protocols.
 
-The prefixes of ``proxy`` overlap those of HTTP and gRPC, so a listener cannot combine it with either. STUN always has a
-listener of its own.
+The prefixes of ``proxy`` overlap those of HTTP and gRPC, so a listener that has ``proxy`` can have neither HTTP nor
+gRPC. STUN always has a listener of its own.
 """
 
 

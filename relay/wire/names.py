@@ -6,8 +6,9 @@ segments (possibly empty) joined by ``.``. In a pattern, the segment ``*`` match
 
 ``to_name`` and ``to_text`` convert to and from the topic syntax of other protocols::
 
-    text  news/a.b      MQTT     separator /  ─▶  name  news.a%2Eb  ─▶  separator :  news:a.b   Centrifuge
-          100%/$x/*                                     100%25.$x.%2A               100%:$x:*
+    MQTT topic (separator /)   relay name      Centrifuge channel (separator :)
+    news/a.b                   news.a%2Eb      news:a.b
+    100%/$x/*                  100%25.$x.%2A   100%:$x:*
 
 ``to_name`` replaces the separator with ``.``. It also percent-encodes a leading ``$``, and the UTF-8 bytes of any
 ``%``, ``.``, ``*`` or control character within a segment. ``to_text`` reverses exactly these changes, so text survives

@@ -7,7 +7,7 @@ Autobahn's full implementation of the handshake::
     Host: name[:port]                              once
     Upgrade: websocket                             once
     Connection: [keep-alive,] Upgrade              once
-    Sec-WebSocket-Key: 22 of base64 and ==         once
+    Sec-WebSocket-Key: 16 bytes in base64          once
     Sec-WebSocket-Version: 13                      once
     Sec-WebSocket-Protocol: name[, name …]         once
     Origin: http[s]://name[:port]                  at most once

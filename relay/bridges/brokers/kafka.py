@@ -176,6 +176,8 @@ def _batch(consumer: Any, batch_max: int, wait_s: float = POLL_S) -> list[Any]:
 class Reader(_Client):
     """Reads as a member of the consumer group ``GROUP-SOURCE``.
 
+    GROUP is the broker's ``group`` setting, and SOURCE is the name of the configured source.
+
     Kafka removes a consumer from its group if it stops polling. If relay takes a long time to process a batch, the
     reader therefore pauses its partitions and continues to poll. This also allows the group to rebalance.
     """
@@ -407,9 +409,10 @@ def _rejection(error: Any) -> RecordRejection:
 
 @implementer(IBus)
 class Bus(_Client):
-    """A bus on the single-partition topic ``GROUP-bus``.
+    """Carries messages between nodes on the single-partition topic ``GROUP-bus``.
 
-    Every node reads the whole topic. The key of a record names its recipient.
+    GROUP is the broker's ``group`` setting. Every node reads the whole topic.
+    The key of a record names its recipient.
     """
 
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:

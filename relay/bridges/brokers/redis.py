@@ -1,4 +1,8 @@
-"""A bus on the Redis pub/sub channels ``GROUP-bus:NUMBER``. For shared history, see ``relay.bridges.redis``."""
+"""A bus, which carries messages between nodes, on the Redis pub/sub channels ``GROUP-bus:NUMBER``.
+
+GROUP is the broker's ``group`` setting, and NUMBER identifies the recipient. For shared history, see
+``relay.bridges.redis``.
+"""
 
 from __future__ import annotations
 

@@ -122,9 +122,11 @@ class OutboxPartitions:
         return entries
 
     def cut(self, entries: list[OutboxEntry]) -> list[list[OutboxEntry]]:
-        """Split a batch's events into two parts, so that all the events of a partition are in the same part.
+        """Split a batch's events into smaller batches, and return a list of those batches.
 
-        If all the events are in one partition, return only the first half. The rest go back into the partition.
+        If the events come from several partitions, the result is two batches, and no partition is divided between them.
+        If they all come from one partition, the result is one batch with the first half of the events. The second half
+        goes back to the front of the partition.
         """
         names = list(dict.fromkeys(each.lane for each in entries))
         if len(names) == 1:

@@ -167,7 +167,10 @@ class Receiver:
         return OfferAccepted(mark, transfer.part.have(), self._window(), False, session)
 
     def take(self, user: str, piece: ChunkPart, path: str) -> int:
-        """Handle ``file.data`` by writing the piece, and return the sender's new window. Raises ``RelayError``."""
+        """Handle ``file.data`` by writing the piece. Raises ``RelayError``.
+
+        Return the sender's new window, which is the number of bytes that it may have in flight.
+        """
         transfer = self._find(user, piece.transfer)
         if transfer.finishing is None:
             transfer.part.write(piece)

@@ -1,9 +1,9 @@
 """The protocol state of a client's queue consumers.
 
-    join ──consume──▶ confirmed ──push with ``queue``──▶ Deliver ──ack, nack──▶ server
-      │ refused           │ new session: consume again
-      ▼                   ▼
-    Reject             generation + 1: earlier deliveries can no longer be settled
+1. ``join`` sends a ``consume`` request. If the server refuses it, the result is a ``Reject`` effect.
+2. The server sends each queue message as a push with a ``queue`` field. Each one results in a ``Deliver`` effect.
+3. The client answers each message with an ack or a nack.
+4. If a new session starts, the client sends the ``consume`` request again.
 
 A consumer's ``generation`` increases with each new session. A message can be acknowledged or rejected (*settled*) only
 in the generation in which it was delivered. If a message arrives for a queue that this client has stopped consuming, it

@@ -135,7 +135,8 @@ class DeletePrefix(_Value, frozen=True, array_like=True, tag="delete_prefix"):
 class DeleteClientKeys(DeletePrefix, frozen=True, array_like=True, tag="delete_client_keys"):
     """Deletes the keys under ``prefix``, except relay's internal keys.
 
-    Older releases cannot apply this step, so it may be used only if the cluster's feature level is at least 1.
+    Older releases cannot apply this step, so it may be used only once every node supports it. That is the case from
+    feature level 1 on (see ``relay.cluster.feature_level``).
     """
 
 

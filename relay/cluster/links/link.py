@@ -1,11 +1,11 @@
 """A link: one TCP connection that carries frames from the node that opened it to the node that accepted it.
 
 Each frame starts with its length, as a little-endian u32. The link is ended if a length is 0 or exceeds
-``frame_bytes_max``. The two ends of a link go through these states::
+``frame_bytes_max``. A link goes through these states:
 
-    OutgoingLink                                          IncomingLink
-    connected ─hello▶ ─proof▶ up ─frames, by lane─▶       connected ─hello▶ ─proof▶ up ─frames▶ receiver
-        └──────────── refused, lost ─▶ ended                  └────────── refused, lost, silent ─▶ ended
+1. Connected. Each end sends a hello that identifies it, and then a proof that it knows the cluster's secret.
+2. Up. The ``OutgoingLink`` sends frames, and the ``IncomingLink`` passes them to its receiver.
+3. Ended. The handshake was refused or the connection was lost. An ``IncomingLink`` is also ended if its peer is silent.
 
 A link's ``ended`` attribute is set once it no longer sends or receives frames, and ``gone`` is set once the connection
 has closed. To end an established link, this module aborts the connection. A graceful close could wait forever, either

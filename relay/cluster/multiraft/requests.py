@@ -39,7 +39,10 @@ Outcome = tuple[Done, Any, RelayError | None]
 
 OVERWRITTEN: Final = "another leader's entry took its place"
 BOOTS_MAX: Final = 8
-"""How many runs of each node's process are remembered in order to detect duplicates of forwarded proposals."""
+"""The number of process runs that ``ForwardedProposalFilter`` remembers for each node.
+
+A node numbers its forwarded proposals afresh after each restart, so duplicates are detected separately for each run.
+"""
 
 
 class ProposalBlock:

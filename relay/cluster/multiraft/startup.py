@@ -8,7 +8,7 @@ the log starts at a given snapshot. The action at start-up depends on the state 
         No entries lead up to this record, so a node that joins later must start from a snapshot.
     Empty otherwise
         Wait for a leader to send a snapshot.
-    Starts at index 1
+    Starts with the founders' restore record at index 1
         Apply entries from index 2 to an empty state machine.
     Starts at or contains the newest snapshot's index
         Restore the snapshot, and apply the entries after it.

@@ -12,8 +12,8 @@ def handle_read_index(r: RaftState, m: Message) -> None:
     """Handle MsgReadIndex on the leader. The read waits until an entry of the current term is committed.
 
     Until then, this leader's commit index may be behind writes that an earlier leader has acknowledged (thesis 6.4,
-    step 1). The leader must wait even if it is the only voter. Other voters may have committed entries without its
-    knowledge before they were removed.
+    step 1). The leader must wait even if it is the only voter. The group may have had other voters earlier, and one
+    of them, as leader, may have committed entries that this node does not yet know to be committed.
     """
     if committed_in_term(r):
         _confirm(r, m)

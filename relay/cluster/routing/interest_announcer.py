@@ -72,7 +72,7 @@ class InterestAnnouncer:
         return self._interest.version
 
     def set(self, key: Key, bit: int, wanted: bool) -> None:
-        """Set or clear a bit, and send any change at the end of this reactor iteration."""
+        """Set or clear a flag such as ``HERE`` for ``key``. Send any change at the end of this reactor iteration."""
         if self._interest.set(key, bit, wanted):
             self._peers.post.flush_later()
 

@@ -79,7 +79,7 @@ def asks_anonymous(config: Auth, alone: bool = True) -> bool:
     enables it.
 
     Args:
-        alone: False if authentication is also configured outside ``config``.
+        alone: False if a setting outside ``config``, such as ``redis.users.auth_prefix``, also configures credentials.
     """
     if not config.anonymous.enabled:
         return False
@@ -115,7 +115,7 @@ class AuthenticatorChain:
         plugins: The node's plugins. Those with an ``authenticate`` attribute are tried first.
         unix_time: Returns Unix time in seconds.
         check: Raises ``Unauthenticated`` if an identity has been revoked.
-        alone: False if authentication is also configured outside ``config``.
+        alone: False if a setting outside ``config``, such as ``redis.users.auth_prefix``, also configures credentials.
         caller: Calls dynamic authenticator procedures.
         listeners: The node's listeners, which may have their own settings for anonymous clients.
         passwords: The pool that checks passwords. Pass the previous chain's pool when the configuration is reloaded, so

@@ -10,8 +10,10 @@ belong to another issuer. If a later check fails, the client is rejected.
 
 Claims map to the identity as follows:
 
-    sub (user_claim) → user · realm → realm · permissions → permissions · subscriptions → subscriptions
-    exp + leeway → expires_at · jti → token_id · device → device · channel → channel
+    sub, or the claim named by ``user_claim``            user
+    exp, plus ``leeway_s``                               expires_at
+    jti                                                  token_id
+    realm, permissions, subscriptions, device, channel   the field of the same name
 """
 
 from __future__ import annotations
@@ -192,7 +194,8 @@ class JwtAuthenticator:
     def _check_times(self, claims: Claims, apart: bool) -> tuple[float | None, float]:
         """Validate the time claims, and return the expiry time and the issue time.
 
-        ``leeway_s`` is added to both. The issue time is 0 if the token has none.
+        ``leeway_s`` is added to both times, because the issuer's clock may be behind this node's clock.
+        The issue time is 0 if the token has none.
         """
         now, leeway_s, age_s_max = self._unix_time(), self.config.leeway_s, self.config.age_s_max
         not_before, expires, issued = (_time(claims, name) for name in ("nbf", "exp", "iat"))

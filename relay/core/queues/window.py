@@ -18,8 +18,9 @@ starts when the earliest skipped message is due (``passed_due``). A rescan for a
 with that key is left in memory.
 
 Memory use is therefore bounded however large the queue is. If a queue has far more delayed messages than fit in memory,
-it is rescanned repeatedly: once for every half window of messages that become due. A rescan for an ordering key stops
-at the first message with that key. Loading then continues from where it was before the rescan (see ``leap``).
+it is rescanned repeatedly, because each rescan can keep only half as many delayed messages as the window's ``size``. A
+rescan for an ordering key stops at the first message with that key. Loading then continues from where it was before the
+rescan (see ``leap``).
 
 For each ordering key, only the first message can be ready, leased or retrying; the others are blocked. A delayed
 message does not block the other messages with its key until it is due.

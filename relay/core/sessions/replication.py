@@ -190,9 +190,11 @@ class ReplicatedSessions:
     def release(self, session: Session) -> None:
         """Stop updating the stored copy of a session that has left for another node, but do not delete it.
 
-        The new node's first write replaces the copy. Until then, the copy is the only durable record of the session. It
-        also stops other nodes from starting a new session for the same device. If the migration or the new node fails,
-        no node has the session any more, and this node restores it from the copy.
+        The new node's first write replaces the copy. Until then, the copy is the only durable record of the session.
+        The copy also stops other nodes from starting a new session for the same device.
+
+        This node keeps checking until the copy has been replaced. If it finds that the session is not running on any
+        node, because the migration or the new node has failed, it restores the session from the copy.
         """
         stored = session.stored
         if stored is None or not (stored.adoptable and stored.number and session.device):
@@ -242,7 +244,10 @@ class ReplicatedSessions:
         return True
 
     def _confirmed(self, device: Device, done: Found) -> None:
-        """Continue ``find`` after a test write, which has shown whether another node has adopted the local session."""
+        """Continue ``find`` after it has tried to write the local session to the cluster.
+
+        The purpose of that write is to find out whether another node has adopted the session.
+        """
         here = self._here(device)
         if here is None or here.moving is not None:
             self._poll(device, done, self._hub.clock.seconds() + FETCH_S)

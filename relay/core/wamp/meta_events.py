@@ -39,7 +39,8 @@ WORDS: Final = {
 }  # fmt: skip
 """The names of the two events to publish when a subscription or registration is added (True) or removed (False).
 
-The first event is sent only when the first session joins or the last session leaves. The second is sent every time.
+Several sessions can share a subscription or registration. ``on_create`` is sent only for the first session to join it,
+and ``on_delete`` only for the last to leave. The other event of each pair is sent for every session.
 """
 TOPICS: Final = (ON_JOIN, ON_LEAVE, *(what + word for (what, _), words in WORDS.items() for word in words))
 

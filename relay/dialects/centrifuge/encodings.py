@@ -25,7 +25,7 @@ from relay.wire.bodies import decode_body, encode_body
 from relay.wire.message import Message
 
 Json = dict[str, Any]
-"""A JSON object, in which ``data`` is a ``Raw``."""
+"""A JSON object, in which ``data`` is already encoded (a ``msgspec.Raw``)."""
 
 NULL: Final = b"null"
 

@@ -42,9 +42,10 @@ if TYPE_CHECKING:
 
 NULL: Final = msgspec.Raw(b"null")
 EVERY_NODES: Final = (names.INIT, "raft")
-"""The providers whose functions apply to one particular node.
+"""The providers (Majula's named groups of functions) whose functions act on the node that runs them.
 
-These functions are not registered as procedures. To call one, address the relay user that represents the node.
+A call to such a function must name a node, so these functions are not registered as procedures.
+To call one, address the relay user that represents the node.
 """
 OPENING: Final = "_"
 """The prefix of the ``init`` functions that make a node connect to an address or open a file."""

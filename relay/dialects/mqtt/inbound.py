@@ -1,8 +1,8 @@
 """Handles PUBLISH packets from an MQTT client, and acknowledges them.
 
-    QoS 0   PUBLISH
-    QoS 1   PUBLISH n ◀  PUBACK n ─▶
-    QoS 2   PUBLISH n ◀  PUBREC n ─▶  PUBREL n ◀  PUBCOMP n ─▶
+    QoS 0   client: PUBLISH
+    QoS 1   client: PUBLISH, server: PUBACK
+    QoS 2   client: PUBLISH, server: PUBREC, client: PUBREL, server: PUBCOMP
 
 A packet is acknowledged once the core has accepted it, which for a durable channel means that it is on disk.
 Acknowledgements are sent in packet order. A QoS 2 message is forwarded immediately, and its packet ID is remembered
@@ -65,8 +65,8 @@ class InboundPublishes:
         self._asked: dict[int, tuple[int, int, bytes | None]] = {}
         """The publications that have not been acknowledged yet, in order, keyed by sequence number.
 
-        Each value holds the QoS, the packet ID and the acknowledgement packet. The latter is None until the core has
-        answered. It is stored here while earlier publications are still unacknowledged.
+        Each value holds the QoS, the packet ID and the acknowledgement packet. That packet is None until the core has
+        answered. The packet then waits here until all earlier publications have been acknowledged.
         """
 
     def plain(self, first: int, data: bytes, start: int, end: int) -> Message | None:

@@ -7,7 +7,7 @@
     QoS 2             the ``level`` field, set to 2
     message expiry    ``ttl_ms``
     user properties   metadata
-    other properties  the metadata ``mqtt.payload_format`` (0 or 1), ``mqtt.declared``,
+    other properties  the metadata ``mqtt.payload_format`` (0 or 1), ``mqtt.content_type``,
                       ``mqtt.response_topic`` and ``mqtt.correlation`` (base64)
 
 Metadata cannot represent a user property whose name is reserved or occurs twice. In that case, the metadata key

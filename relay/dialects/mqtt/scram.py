@@ -1,9 +1,12 @@
 """The server side of SCRAM-SHA-256 (RFC 5802, RFC 7677), without channel binding.
 
-    client   n,,n=ann,r=NONCE                      server   r=NONCE+MORE,s=SALT,i=ITERATIONS
-             c=biws,r=NONCE+MORE,p=PROOF                    v=SIGNATURE
+    client-first   n,,n=ann,r=NONCE
+    server-first   r=NONCE+MORE,s=SALT,i=ITERATIONS
+    client-final   c=biws,r=NONCE+MORE,p=PROOF
+    server-final   v=SIGNATURE
 
-The salted password is the PBKDF2 key that ``auth.wamp`` stores for ``wampcra``, so the same users can log in over MQTT.
+SCRAM's "salted password" is a PBKDF2 key. ``auth.wamp`` already stores such a key for WAMP's challenge-response login
+(``wampcra``), so the users who are configured there can also log in over MQTT.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from relay.errors import Unauthenticated
 METHOD: Final = "SCRAM-SHA-256"
 KEY_BYTES: Final = 32
 HEADERS: Final = ("n,,", "y,,")
-"""The GS2 headers of a client that does not use channel binding."""
+"""The prefixes of a client-first message (GS2 headers) which say that the client does not use channel binding."""
 
 
 def fields_of(text: str) -> dict[str, str]:

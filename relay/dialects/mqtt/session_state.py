@@ -31,7 +31,8 @@ KEYS: Final = "keys"
 NARROWED: Final = "narrowed"
 """The name of an optional part, which records how wildcard filters were narrowed to the channels the client may read.
 
-``KEYS`` names another optional part, which holds the state of ``PublishKeys``.
+``KEYS`` names another optional part, which holds the state for generating the idempotency keys of QoS 2 messages
+(``PublishKeys``).
 """
 ASKED: Final = "asked"
 """The name of the part that holds pending requests. It is included only when the session migrates to another node."""

@@ -1,10 +1,12 @@
 """A proxy backend's health state and idle connections, which persist across changes to the routing table.
 
-    up ──fall checks fail──▶ down ──rise checks pass──▶ starting ──slow_start_s──▶ up
-     └──fails_max requests fail──▶ resting ──rest_s──────▲
+The state changes as follows. The names in backquotes are settings of the pool.
 
-The words on the arrows refer to the pool's settings. ``fall`` and ``rise`` are the numbers of consecutive health checks
-that must fail or pass.
+    up ─▶ down            ``fall`` consecutive health checks fail
+    down ─▶ starting      ``rise`` consecutive health checks pass
+    up ─▶ resting         ``fails_max`` consecutive requests fail
+    resting ─▶ starting   ``rest_s`` seconds pass
+    starting ─▶ up        ``slow_start_s`` seconds pass
 """
 
 from __future__ import annotations

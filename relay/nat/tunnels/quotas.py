@@ -91,10 +91,10 @@ class Accounts:
             yield from (port for port in port_range(each) if not any(port in taken for taken in reserved))
 
     def has_host(self, quota: Quota, host: str) -> bool | None:
-        """Return whether ``quota`` allows tunnels to use ``host``.
+        """Check whether tunnels under ``quota`` may use the host name ``host``.
 
-        Return True if the host is available to this quota, False if another quota reserves it, and None if no quota
-        lists it.
+        Returns:
+            True if they may, False if another quota reserves the name, or None if no quota lists the name.
         """
         if isinstance(quota, OwnQuota) and _names(quota, host):
             return True

@@ -83,7 +83,8 @@ class SlotStores:
         data: The directory that contains the cluster's directory.
 
     Raises:
-        ConfigError: If the node has standalone histories or queues that cannot be staged for import.
+        ConfigError: If the node has histories or queues from before it joined the cluster, and they cannot be prepared
+            for import into the cluster.
     """
 
     def __init__(

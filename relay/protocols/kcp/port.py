@@ -9,10 +9,10 @@
 PUSH 0 is the first data segment of a KCP conversation. Nothing is stored for a datagram that cannot be decrypted, is
 malformed or belongs to no session.
 
-A source address can be spoofed, so a new peer must prove that it receives our datagrams. It does so by echoing one of
-our timestamps. Until then, the port sends it at most three times as many bytes as it has received from that peer. At
-most ``unproven_max`` sessions may be waiting for this proof. The clock starts at a random value, so that timestamps
-cannot be guessed.
+A source address can be spoofed, so a new peer must prove that it receives the port's datagrams, by echoing a timestamp
+from one of them. Timestamps start at a random value, so that they cannot be guessed. Until the proof arrives, the port
+sends at most three bytes to the peer for each byte received from the peer. At most ``unproven_max`` sessions may be
+waiting for this proof.
 
 Retransmissions are scheduled in a ``DeadlineHeap``, which uses no CPU time while it is empty. Idle sessions are checked
 together every ``SWEEP_S`` seconds.

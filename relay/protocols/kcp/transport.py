@@ -1,9 +1,9 @@
-"""The transport for one KCP session. It carries one connection, or several that are multiplexed with smux.
+"""The transport for one KCP session. A session carries one connection, or several if it uses smux.
 
-::
+smux is a protocol that multiplexes streams over one connection. Each stream is treated as a client connection::
 
-    datagrams ─▶ KcpPort ─▶ KcpTransport ─▶ protocol detection ─▶ StreamProtocol             one connection
-                                  └──▶ SmuxSession ─▶ a transport per stream ─▶ the same     many connections
+    datagrams ─▶ KcpPort ─▶ KcpTransport ─▶ protocol detection ─▶ StreamProtocol
+                                  └──▶ SmuxSession ─▶ a transport per stream ─▶ protocol detection ─▶ StreamProtocol
 
 KCP has no close message. A session ends in one of four cases:
 

@@ -66,10 +66,12 @@ _decode: Final = msgspec.msgpack.Decoder(list[ChannelRecord | PublicationRecord 
 class TransferableHistory(MemoryHistory):
     """A ``MemoryHistory`` that can export and import its contents.
 
-    The store counts deleted channels in *purge counters*. A client that last saw a channel when it was empty compares
-    the counter with its earlier value, to find out whether it has missed anything. If the counters of every history
-    started at 0, a value from an unrelated history could match by chance and hide a gap. The counters therefore start
-    at a random value, so that they match only between a history and its imported copy.
+    The store counts deleted channels in *purge counters*. A deleted channel looks like one that has always been empty.
+    To tell the two apart, a returning client checks whether the channel's counter has changed.
+
+    If the counters of every history started at 0, a value from an unrelated history could match by chance and hide a
+    gap. The counters therefore start at a random value, so that they match only between a history and its imported
+    copy.
     """
 
     always_reports_purges = True

@@ -29,7 +29,10 @@ from relay.store.memory.idempotency import IdempotencyCache
 from relay.store.quota import FORGET_SHARE, OVERHEAD_BYTES, READ_BYTES_MAX, StorageQuota
 
 CUT_MIN: Final = 64
-"""A queue's list of message numbers is compacted once it has this many more removed messages than remaining ones."""
+"""The slack in a queue's list of message numbers, which also holds the numbers of removed messages.
+
+The list is compacted when its length exceeds twice the number of remaining messages plus this slack.
+"""
 SWEEP_QUEUES: Final = 2000
 """The maximum number of queues that one sweep visits."""
 SWEEP_MESSAGES: Final = 20_000

@@ -1,4 +1,4 @@
-"""Deletes rows that exceed a retention limit, have expired or were purged. Each transaction deletes a few.
+"""Deletes rows that exceed a retention limit, have expired or were purged. Each transaction deletes a few rows.
 
 Every transaction trims the channels that are well over their retention limit. A periodic timer (the *tick*) schedules
 the other tasks:
@@ -161,7 +161,9 @@ class Trimmer:
     def keep_pace(self) -> None:
         """Do extra trimming at the start of a transaction if the previous transaction stored packed rows.
 
-        A packed row holds many publications, so one transaction can add far more publications than ``step`` removes.
+        A packed row is one row that holds many publications. With such rows, one transaction can add far more
+        publications than ``step`` removes.
+
         Trimming before the writes also lets the new rows reuse the freed pages, which are then written only once.
         """
         saved, self._channels.saved_rows = self._channels.saved_rows, 0

@@ -56,7 +56,8 @@ DEAD_MESSAGES: Final = "dead"
 FORGOTTEN: Final = "forgotten"
 """The name of the counter that counts deleted channels (see ``relay.store.purge_counters``).
 
-The channels that hash to N are counted in ``forgotten.N``, which is added to this base counter.
+This is the base counter, which all channels share. Deleting a channel increments a separate counter, ``forgotten.N``,
+where N is a hash of the channel's realm and name. The count that is reported for a channel is the sum of the two.
 
 The base counter starts at a random value, so that clients can tell if the file is lost and replaced by a new one.
 """

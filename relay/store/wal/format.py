@@ -58,8 +58,9 @@ SYNCED_BYTES = _SYNCED.size + 4
 class RecordType(IntEnum):
     """The record types. The comments describe how each uses ``index``, ``term`` and the payload.
 
-    The record type of a Raft entry is the entry's own type plus 1. For an entry that was copied from an older segment,
-    it is the entry's own type plus 5. The types can therefore be converted without a lookup table.
+    A Raft entry has a type of its own: 0 for an ordinary entry, and 1 or 2 for a membership change. Adding ``ENTRY`` to
+    that number gives the entry's record type, so no lookup table is needed. For an entry that was copied from an older
+    segment, ``COPY`` is added instead.
     """
 
     ENTRY = 1  # a Raft entry; replaces the group's entries from this index on

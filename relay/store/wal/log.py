@@ -1,6 +1,7 @@
 """The write-ahead log shared by a node's Raft groups.
 
-An acknowledged write is never lost silently. If it does not survive a crash, the node refuses to start.
+An acknowledged write is never lost silently. If recovery after a crash finds that such a write is missing or damaged,
+the node refuses to start.
 
 ::
 

@@ -1,8 +1,10 @@
 """Link state and path selection for multi-hop routing, without I/O.
 
 Each node advertises to its peers the nodes that it reaches directly or through one other node. It does not advertise
-longer paths that it learned from others. As a result, a path has at most three hops, and nodes cannot keep a dead link
-alive by advertising it to each other in a loop.
+longer paths that it learned from others. Nodes therefore cannot keep a dead link alive by advertising it to each other
+in a loop. A path has at most three hops: one to a peer, and up to two that the peer has advertised.
+
+The router checks all links at regular intervals. Each such check is called a *poll*.
 """
 
 from __future__ import annotations
@@ -34,8 +36,8 @@ Within one network, round-trip times are almost equal, and this cost makes the p
 BETTER_US: Final = 20_000
 """The time, in microseconds, that a new path must save before it replaces the current path.
 
-It must also save more than half of the round-trip time. The threshold is high because switching loses the frames in
-flight.
+The new path must also cost less than half as much as the current path. These thresholds are high because switching
+loses the frames in flight.
 """
 
 

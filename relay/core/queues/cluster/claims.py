@@ -3,10 +3,12 @@
 A lease reserves a delivered message for one consumer. Leases exist only in the leader's memory, so each consumer tells
 the new leader which messages it holds. These reports are called claims.
 
-    claim ─▶ found in memory, or loaded by ``read_claimed`` ─▶ leased to the consumer
-                │ already settled, or delivered to another consumer before the claim arrived
-                ▼
-             an acknowledgement from either consumer is accepted (``prevails``)
+The new leader finds each claimed message in memory, or loads it with ``read_claimed``, and leases it to the consumer.
+A claim can arrive too late for that:
+
+- If the message has been delivered to another consumer, an acknowledgement from either consumer is accepted
+  (``prevails``).
+- If the message has already been settled, the consumer's acknowledgement succeeds but changes nothing.
 """
 
 from __future__ import annotations
@@ -61,8 +63,8 @@ def claimed(entry: WindowEntry, consumer: Consumer) -> None:
 def read_claimed(queue: Queue, then: Callable[[], object]) -> None:
     """Load the claimed messages that are not in memory, wherever they are in the queue.
 
-    ``then`` is called once every claimed message that still exists has been leased. It is also called if the queue has
-    no consumers on this node.
+    ``then`` is called once every claimed message that still exists has been leased. If this node is not delivering
+    from the queue (``queue.window`` is None), the claims are dropped and ``then`` is called at once.
     """
     window, claims = queue.window, queue.claims
     if window is None or not claims:

@@ -118,7 +118,7 @@ class ShutdownHandover:
             )
 
     def _next(self, session: Session) -> int:
-        """Return the next node to offer ``session`` to, as a one-bit mask.
+        """Return the next node to offer ``session`` to, as a bitmask of nodes with only that node's bit set.
 
         The other worker processes of this node are not chosen, because they are stopping too.
 

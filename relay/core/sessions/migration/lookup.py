@@ -41,9 +41,10 @@ FETCH_S: Final = 5.0
 SETTLE_S: Final = 0.25
 """For this many seconds after a session is resumed, other nodes may not take it over.
 
-If a takeover request is delayed between nodes, the hello that caused it looks more recent than it is. The client may
-already have abandoned the connection on which it sent that hello. The request is therefore rejected with a temporary
-error. By the time a retry could succeed, the requesting node has noticed that the connection is gone.
+A takeover request may have been delayed between nodes, and the client may since have abandoned the connection that
+caused the request. Such a request must not take the session from the client's new connection. Requests that arrive in
+this period are therefore rejected with a temporary error. By the time a retry could succeed, the requesting node has
+noticed whether its connection to the client is gone.
 """
 NOT_HERE: Final = "the session is not here"
 OVERTAKEN: Final = "the session has gone on over a later connection"
@@ -130,8 +131,8 @@ class SessionLookup:
         """Locate the session.
 
         Returns:
-            The bit of the remote node that has the session. The result is 0 if no other node has the session, and -1 if
-            the session is migrating to or from this node.
+            A bitmask of nodes, in which the bit of the remote node that has the session is set. The result is 0 if no
+            other node has the session, and -1 if the session is migrating to or from this node.
         """
         here = self._migrations.here(self._wanted)
         if here is not None:

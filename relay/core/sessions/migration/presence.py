@@ -7,8 +7,10 @@ The two member lists are usually equal, because presence events follow the sessi
 a third node has failed, or is linked to only one of the two nodes.
 
 The new node loads the member lists (``prepare``) before any node sends its marker, the message that switches delivery
-to the new node. It needs the lists for two things: to distinguish migrating members from those that really join or
-leave, and to work out which members have left when a node fails.
+to the new node. The new node needs the lists for two things:
+
+- to distinguish migrating members from those that really join or leave
+- to work out which members have left when a node fails
 """
 
 from __future__ import annotations

@@ -63,8 +63,9 @@ class Rule(NamedTuple):
     def pattern(self) -> str:
         """Return a regular expression for the path prefix.
 
-        The external proxy cannot reliably route a path that contains ``;`` parameters. If this rule forwards to the
-        built-in proxy, its pattern therefore matches those paths too.
+        Some backends strip ``;`` parameters, and treat ``/admin;x=1`` as ``/admin``. Such a path could therefore bypass
+        a route that the built-in proxy must handle. To prevent that, the pattern of a rule that forwards to the
+        built-in proxy also matches every path that contains ``;``.
         """
         plain = f"{pattern_of(self.prefix)}(/|$)"
         return f"({plain}|/[^;]*;)" if self.pool == NODE and self.prefix else plain

@@ -113,7 +113,7 @@ class DueService(NodeService):
             self._listener_context.limits, self._listener_context.timing = config.limits, config.timing
 
     def problems(self) -> Iterator[Problem]:
-        """Report that the locator's Redis is unusable."""
+        """Yield a problem if the Redis server in which due records each user's gate and nodes is unusable."""
         if self._locator is not None and (error := self._locator.error):
             yield Problem("redis", f"cannot use due's Redis: {error}; check the server and due_cluster.locator")
 

@@ -91,7 +91,10 @@ class Learners:
         await self._at_leader(group, "removeLearner")
 
     async def execute(self, action: str, group: str, key: str, value: object) -> Args:
-        """Run ``get``, ``put`` or ``delete`` in a joined group. The leader confirms a write before it is committed."""
+        """Run ``get``, ``put`` or ``delete`` in a joined group.
+
+        A Majula leader reports success without waiting for the write to be committed, so the write may still be lost.
+        """
         replica = self.joined[group]
         if action == "get":
             if key not in replica.values:

@@ -39,7 +39,10 @@ class OutboundStreams:
         self._wheel = wheel
         self._ports: dict[MajulaForward, IListeningPort] = {}
         self._registered: dict[str, MajulaForward] = {}
-        """The registered port forwards. The key is the forward's code, or its address if it has no code."""
+        """The registered port forwards.
+
+        The key is the ``code`` that the client gave to identify the forward. Without one, it is the listen address.
+        """
         self._stopped = False
 
     def listen(self, forward: MajulaForward) -> None:

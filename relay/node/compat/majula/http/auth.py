@@ -6,8 +6,8 @@
 - The setting ``api.this_machine`` decides what local requests without credentials may do. If it is ``auto``, they get
   the permissions of an anonymous client.
 
-A client ID is treated as a user name. A session that has one receives that user's messages and acts as that user. An
-API key therefore needs the ``operate`` role to open such a session.
+relay treats a Majula client ID as a user name. A session that is opened with a client ID receives that user's messages
+and acts as that user. An API key therefore needs the ``operate`` role to open such a session.
 """
 
 from __future__ import annotations
