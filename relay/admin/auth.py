@@ -9,8 +9,7 @@ A request is identified by one of the following:
 - A JSON Web Token, which is verified in the same way as a client's token. The ``role_claim`` setting of ``auth.jwt``
   names the claim that holds the role.
 - A client certificate whose common name is in ``api.certificates``.
-- The address that it comes from. A request from this host needs no credentials if ``api.this_machine`` grants it a
-  role.
+- The request's source address. A request from this host needs no credentials if ``api.this_machine`` grants it a role.
 
 To slow down attempts to guess a key, the 401 response to an invalid key is delayed by one second. The number of
 responses that can be delayed at one time is limited, so the delay costs the node almost nothing.
@@ -155,7 +154,7 @@ class ApiKeyAuthenticator:
 
         Args:
             lifetime_s: The key's lifetime, by default ``api.login_s``. The key never outlives the caller's credentials.
-            once: Make the key a ticket, which is valid for a single request. That request may be a login.
+            once: Make the key a ticket, which is valid for a single request. A ticket can be used to log in.
         """
         key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
         name = hash_of(key).encode()

@@ -91,7 +91,7 @@ class BaselineStore:
             self._connection.execute(each)
 
     def commits(self, size: int, seconds: float) -> BaselineResult:
-        """Measure back-to-back commits of ``size`` rows on the server's core."""
+        """Measure back-to-back commits of ``size`` rows, on the CPU core that the node runs on."""
         execute, many = self._connection.execute, self._connection.executemany
         rows = [(self._body,)] * size
         times = []

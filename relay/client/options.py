@@ -174,9 +174,9 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     addresses_max: int = 32
     """The limit on known server addresses, including those that the server advertises."""
     filters: tuple[str, ...] = ()
-    """The transfer filters that this client can decode.
+    """The transfer filters (body compression and checksums, such as ``gzip``) that this client can decode.
 
-    The server can pass on a body that uses only these filters without decoding it first.
+    If a body uses only these filters, the server can forward it to this client without decoding it first.
     """
     tls: TlsFiles = TlsFiles()
     secure: SecureChannel = msgspec.field(default_factory=SecureChannel)

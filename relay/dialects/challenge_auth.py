@@ -1,6 +1,6 @@
 """Challenge-response authentication for WAMP and MQTT clients.
 
-Verifying a response needs no random numbers and no slow key derivation. The methods are::
+Verifying a response is deterministic and fast, because it involves no key derivation. The methods are::
 
     wampcra      HMAC-SHA256 of a string, keyed by a secret or by a key derived from a password with PBKDF2
     cryptosign   an Ed25519 signature of 32 bytes
@@ -32,8 +32,8 @@ SIGNATURE_BYTES: Final = 64
 TO_BE_PROVED: Final = "\0to be proved"
 """A placeholder password for a client that expects a challenge. It never matches a real password.
 
-If no authenticator challenges the client, this password makes the login fail. Without a password, the client would be
-admitted as anonymous.
+If no authenticator challenges the client, the placeholder makes the login fail. If the password were left empty
+instead, the client would be admitted as anonymous.
 """
 _TOKEN: Final = re.compile(r"e[w-z0-9_-][\w-]*\.[\w-]+\.[\w-]*", re.ASCII)
 """Matches a JSON Web Token: three base64url parts, the first of which encodes an opening brace."""

@@ -122,7 +122,10 @@ _KNOWN: Final = {
 
 
 def _receive_goaway(frame: GoAwayFrame) -> tuple[list[Any], list[Any]]:
-    """Report a GOAWAY frame. h2's own handler would discard the pending output and refuse to send any more."""
+    """Turn a received GOAWAY frame into a ``ConnectionTerminated`` event, and do nothing else.
+
+    This replaces h2's own handler, which would also discard the pending output and refuse to send any more.
+    """
     event = ConnectionTerminated()
     event.error_code = frame.error_code
     return [], [event]

@@ -27,8 +27,8 @@ a random ID for that sequence of commands. A command is applied only if its numb
 command is therefore applied once and in order, even if it is proposed several times. A command's result depends only on
 the command and the stored state, never on a clock or on the configuration.
 
-Some commands need feature level 1. They may be proposed only when every node in the cluster runs a release that
-supports them.
+The cluster's *feature level* is a number that says which features all of its nodes support. A command that needs
+feature level 1 may be proposed only when every node runs a release that supports that level.
 """
 
 from __future__ import annotations

@@ -72,8 +72,8 @@ def counted(message: Message, apart: int) -> Message:
     """Return a version of ``message`` that is sent on the session's ordered stream rather than out of band.
 
     ``apart`` is a bitmask of the flags that make the transport send a message out of band. They are cleared in the
-    result, which is therefore included in the frame count that is used to resume the session. This keeps messages in
-    order when they are resent after a reconnect or replayed from a channel's history.
+    result, which is therefore included in the frame count that is used to resume the session. Use this function for
+    messages that must stay in order, because they are resent after a reconnect or replayed from a channel's history.
     """
     if not is_loose(message, apart):
         return message

@@ -113,7 +113,7 @@ class GrpcAdminService:
     # --- operations -----------------------------------------------------------------------------------------------
 
     async def _admit(self, request: Request) -> None:
-        """Raise ``HttpError`` unless the request has credentials that one of the APIs accepts."""
+        """Raise ``HttpError`` unless the request has credentials for the admin API or Centrifugo's API."""
         found = self._keys.backend_caller(request)
         if not isinstance(found, Caller):
             await found

@@ -51,7 +51,7 @@ class TraceOperations:
         """Start streaming traces.
 
         If the caller is another node, stream only the steps recorded on this node, for the caller to assemble. Raise
-        ``LimitExceeded`` if too many traces are running.
+        ``LimitExceeded`` if too many ``trace`` operations are running.
         """
         self._tracer.check()
         if caller.relayed:

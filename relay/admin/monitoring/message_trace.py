@@ -230,7 +230,7 @@ class MessageTracer(MessageObserver):
         self._timer: TimerCall | None = None
 
     def check(self) -> None:
-        """Raise ``LimitExceeded`` if the maximum number of traces is already running."""
+        """Raise ``LimitExceeded`` if the maximum number of ``trace`` operations is already running."""
         if len(self._subscribers) >= self.config.traces_max:
             raise LimitExceeded(
                 f"{len(self._subscribers)} traces are running, which is the limit (api.traces_max)", temporary=True

@@ -31,7 +31,9 @@ REALM: Final = "$bridges"
 Clients cannot imitate the announcement, because they cannot provide procedures whose names start with ``$``.
 """
 DRAIN_S_MAX: Final = 60.0
-"""The maximum total time to wait for messages while emptying the session that a node formerly used on its own.
+"""The maximum total time to wait for messages while emptying a node's former MQTT session.
+
+The former session is the one that the node used before it began to share a session with the other nodes.
 
 Messages that are already queued arrive without any waiting. The limit matters only if the session has a subscription
 that relay does not know about, and that keeps receiving new messages.

@@ -233,7 +233,10 @@ def _checksum(realm: str, channel: str) -> int:
 
 
 def _slot(realm: str, channel: str) -> int:
-    """Return the field of the Redis hash ``forgotten`` that is incremented when this channel is deleted."""
+    """Return the number of the counter that is incremented when this channel is deleted.
+
+    Channels share 256 such counters, which are the fields of the Redis hash named ``forgotten``.
+    """
     return _checksum(realm, channel) & 0xFF
 
 

@@ -2,7 +2,7 @@
 
 ::
 
-    node ── an attempt succeeds ──▶ direct ── silent or closed ──▶ node ── the caller backs off and retries
+    relayed ── an attempt succeeds ──▶ direct ── silent or closed ──▶ relayed ── the caller backs off and retries
 
 The relayed path goes through the node. The caller, which is the client that started the conversation, gives each
 attempt a number (``generation``). When the other client sees a higher number, it abandons its current attempt and
@@ -103,7 +103,7 @@ class PathSelector:
             self._attempt()
 
     def signalled(self, text: bytes) -> None:
-        """Handle a signal that the node forwarded from the other client."""
+        """Handle a signal (a message for setting up a direct path) that the node forwarded from the other client."""
         try:
             signal = msgspec.json.decode(text, type=dict[str, Any])
             generation = msgspec.convert(signal.get("generation"), int)

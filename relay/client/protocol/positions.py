@@ -120,7 +120,7 @@ class Positions:
             self._check(cursor, now)
 
     def fresh(self, session: str, now: float) -> None:
-        """Abandon all backfills and mark every channel as possibly having a gap, because a new session has started."""
+        """Handle a new session: stop fetching missed events, and mark every channel as possibly having a gap."""
         self._sessions.append(session)
         self._fills.fresh()
         for cursor in list(self._cursors.values()):
@@ -272,7 +272,7 @@ class Positions:
         self._resume(cursor, now)
 
     def _resume(self, cursor: BackfillCursor, now: float) -> None:
-        """Finish a backfill and process the buffered events."""
+        """Stop fetching a channel's missed events, and process the events that were buffered meanwhile."""
         held, again = cursor.held, cursor.again
         cursor.stop_filling()
         for message in held:
@@ -300,7 +300,7 @@ class Positions:
 
 
 def _was_empty(cursor: BackfillCursor) -> bool:
-    """Return whether the channel had no publications yet when the cursor's position was recorded.
+    """Return whether the channel had no publications yet when the position in ``cursor`` was recorded.
 
     Such a channel has a provisional history ID (epoch), which is replaced at its first publication.
     """

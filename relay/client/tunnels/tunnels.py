@@ -1,8 +1,10 @@
 """Keeps a client's tunnels open across lost connections and node restarts.
 
-One task (``_keep``) repeatedly reconciles the actual state with the desired one. A lost connection is replaced without
-affecting streams. If the client reconnects to a node that has no record of its tunnels, all tunnels are reopened there
-with the same names and ports. Streams to the previous node continue until they end.
+One task (``_keep``) repeatedly reconciles the actual state with the desired one. The tunnels' streams share one
+multiplexed connection to the node. If that connection is lost, the streams continue on a new one.
+
+If the client reconnects to a node that has no record of its tunnels, all tunnels are reopened there with the same names
+and ports. Streams to the previous node continue until they end.
 """
 
 from __future__ import annotations

@@ -4,8 +4,9 @@ If an entry cannot be decoded, the node stops. Every other entry produces a resu
 nothing. A result depends only on the state and the entry, so nodes that have applied the same entries have
 byte-identical snapshots.
 
-Sessions store their results, including error messages, and those results are part of the snapshot. Rewording an error
-message therefore changes the replicated state, and requires a new format version.
+A client can send its commands in a session. The session stores each result, so that a retried command is not executed
+twice. The stored results include error messages, and are part of the snapshot. Rewording an error message therefore
+changes the replicated state, and requires a new format version.
 """
 
 from __future__ import annotations

@@ -298,8 +298,9 @@ class Replica:
     def pad_log(self, index: int) -> None:
         """If this node is the leader, extend the log with empty entries until it reaches ``index``.
 
-        A diverged replica can have a longer log than the leader, but the snapshot that replaces its log must have a
-        higher index. Each call appends at most ``PADDING_MAX`` entries.
+        A replica that has diverged is repaired with a snapshot from the leader, and needs that snapshot to reach
+        ``index``. The diverged log can be longer than the leader's, so the leader may have to extend its own log first.
+        Each call appends at most ``PADDING_MAX`` entries.
         """
         missing = min(index - self.raw.raft.log.last_index, PADDING_MAX)
         if missing > 0 and self.leads() and not self.host.blocked:

@@ -58,7 +58,10 @@ from relay.cluster.raft.types import (
 )
 
 _GUARDED = tuple(kind in LOCAL_MESSAGES or kind in RESPONSE_MESSAGES for kind in range(len(MESSAGE_NAMES)))
-"""For each message type, whether its sender must be checked."""
+"""For each message type, whether ``RawNode.step`` accepts it only from certain senders.
+
+A local message must come from a storage thread. A response must come from a storage thread or a member of the group.
+"""
 
 
 class Ready(msgspec.Struct, gc=False):
@@ -132,7 +135,10 @@ class RawNode:
             step(r, Message(MSG_PROP, from_=r.id, entries=entries))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2 | None) -> None:
-        """Propose a membership change. Pass None to end a joint configuration.
+        """Propose a membership change.
+
+        Pass None to end a joint configuration, the transitional state in which decisions need a majority of both the
+        old and the new voters.
 
         If the leader refuses the change, it appends an empty entry instead.
         """

@@ -5,15 +5,16 @@
     frame    kind u8 = 16 · records
     record   length u32 · op u8 · flags u8 · content        little-endian; ``length`` counts the bytes after it
 
-    1   EVENT       A publication for a channel's subscribers: ``number u32 · origin u16 · target u16``, where the last
-                    two fields are lengths. The origin, the target and a client frame in the binary protocol follow.
-                    ``target`` is empty or a trace ID.
+    1   EVENT       A publication for a channel's subscribers. The content is
+                    ``number u32 · origin length u16 · target length u16 · origin · target · client frame``.
+                    ``target`` is empty or a trace ID. The client frame is in the binary protocol.
     2   TARGETED    Like EVENT, but addressed to a ``target`` (``relay.wire.internode.Target``).
     3   COUNTS      Repeated ``number u32 · addressed u32 · reached u32``: responses to EVENT and TARGETED records,
                     which say how many sessions each message addressed and reached.
     4   ASK         ``number u32`` and a MessagePack ``relay.wire.internode.PresenceQuery``.
-    5   ANSWER      The response to ASK: ``number u32`` and MessagePack ``[what, JSON]``. With flag 1, the MessagePack
-                    is an error instead: ``[code, text, temporary, outcome]``.
+    5   ANSWER      The response to ASK: ``number u32`` and MessagePack ``[what, result]``. ``what`` is the kind of
+                    query, copied from the request. ``result`` is encoded as JSON, because member info is stored as
+                    JSON. With flag 1, the MessagePack is an error instead: ``[code, text, temporary, outcome]``.
     6   HAVE        ``version u64`` and MessagePack ``[[what, realm, name, bits]…]``: changes to the sender's
                     *interest*, which is the set of channels, users, procedures and sessions that it has (see
                     ``interest``). With flag 1, the receiver first discards the interest that it knows. Version 0 means

@@ -142,7 +142,10 @@ class MessageExchange:
         self.announcements.heard()
 
     def usable(self, peer: PeerNode) -> None:
-        """Tell the core that it can now send to ``peer``, so that its own records precede any client's message."""
+        """Tell the core that ``peer`` can now be sent messages.
+
+        The core can then send its announcements about migrated sessions ahead of any client's message.
+        """
         self.here.linked(peer.known.bit)
 
     def forgotten(self, peer: PeerNode) -> None:

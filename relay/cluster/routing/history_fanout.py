@@ -4,8 +4,8 @@ Each stored publication is delivered to the local subscribers, and sent to every
 publisher gets its response only when no link to a worker has more than ``CROWDED_BYTES`` queued.
 
 A slow worker therefore slows publishers down instead of losing messages. A worker can still miss publications while it
-is considered lost. When it returns, it is told so, and it then makes its clients reconnect and recover the missed
-publications.
+is considered lost. When the worker returns, it is sent a ``missed`` notice. It then makes its clients reconnect and
+recover the missed publications.
 """
 
 from __future__ import annotations
@@ -78,8 +78,8 @@ class HistoryFanout:
     def told(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
         """Forward a publication that the cluster has stored.
 
-        This method cannot slow the publisher down. A worker that lags too far behind therefore misses the publication,
-        and is told so once it has caught up.
+        This method cannot slow the publisher down. A worker that lags too far behind therefore misses the publication.
+        Once that worker has caught up, it is sent a ``missed`` notice.
         """
         peers = self._peers
         nodes = peers.usable if publication.retained else self._directory.members(realm, channel)
@@ -117,8 +117,8 @@ class HistoryFanout:
         """Call ``function`` once this process is up to date with the subscriptions of ``worker``.
 
         Each worker numbers its subscription changes, and ``version`` is the number to wait for. ``boot`` identifies the
-        current run of the worker's process, once it is known. The wait also ends if the worker restarts, because its
-        numbering then starts again.
+        current run of the worker's process, or is 0 if the run is not known yet. The wait also ends if the worker
+        restarts, because its numbering then starts again.
         """
         peer = self._peers.by_node.get(self._work.node_of(worker))
         if peer is None or peer.known.version >= version or (boot and peer.known.boot != boot):

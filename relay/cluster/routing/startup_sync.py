@@ -38,8 +38,8 @@ class StartupSync:
     """Waits for the peer nodes at start-up.
 
     Args:
-        ask: Asks each peer to respond once the sessions that are migrating to it have arrived. It returns the number of
-            peers that were asked.
+        ask: Sends a request to each peer, and returns the number of peers that were asked. A peer responds once it has
+            received the sessions that are migrating to that peer.
 
     Attributes:
         over: Whether the wait is over, so that clients may be served. It is also True before ``begin`` is called.

@@ -22,12 +22,15 @@ NAME: Final = "anonymous"
 class AnonymousAuthenticator:
     """Accepts clients that present neither a token nor a password.
 
-    A client whose credentials could not be verified is never downgraded to anonymous, because it expects to be logged
-    in. The exception is a protocol whose devices send a factory-default password (``password_optional``), on a node
-    where no credentials are configured.
+    A client that sends credentials expects to be logged in, so it is not downgraded to anonymous if they cannot be
+    verified.
+
+    There is one exception, for devices that always send a factory-default password. Their protocols set
+    ``password_optional``. On a node that has no credentials configured, the password of such a client is ignored.
 
     Args:
-        config: The node's settings. ``enabled`` applies only to listeners without an ``anonymous`` section.
+        config: The node's ``auth.anonymous`` settings. ``config.enabled`` applies only to the listeners that have no
+            ``anonymous`` section of their own.
         public: Whether listeners without an ``anonymous`` section accept remote clients as well as local ones.
         reserved: User names that have credentials and so cannot be claimed anonymously.
         listeners: The node's listeners.

@@ -1,7 +1,7 @@
 """The entry point to work queues, for client sessions and for the node's own services.
 
     push ──────▶ EnqueueHandler ─┐
-    consume … ─▶ QueueSessions ──┼─▶ QueueRegistry ─▶ Queue, with its window and consumers ─▶ store
+    consume … ─▶ QueueSessions ──┼─▶ QueueRegistry ─▶ Queue (loaded messages, consumers) ─▶ store
     queue ─────▶ QueueAdmin ─────┘
 
 A session refers to its user's inbox as ``$inbox``, but the store knows the inbox as ``$inbox.USER``. The name in the

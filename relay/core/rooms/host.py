@@ -135,9 +135,14 @@ class RoomHost:
         )
 
     def beat(self, all_of_them: bool) -> None:
-        """Send a heartbeat for each disconnected member, or for every member if ``all_of_them`` is true.
+        """Send heartbeats to the nodes that have the sessions of the rooms' members.
 
-        Each heartbeat goes to the node that has the member's session.
+        A heartbeat says whether the room considers the member connected. The session's node replies if that is wrong,
+        which is how a room learns that a member has reconnected. If no node has the session, the member is marked as
+        disconnected.
+
+        Args:
+            all_of_them: Whether to send a heartbeat for every member, rather than only for the disconnected ones.
         """
         for key, runner in list(self.runners.items()):
             for occupant in list(runner.occupants.values()):

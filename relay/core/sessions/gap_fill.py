@@ -47,7 +47,7 @@ class _Gap:
     Attributes:
         offset: The last offset that the session has received. If None, reading starts at the time ``since_ms``.
         live: The live events that have not been added to the session.
-        newest: The most recent live event, even if ``live`` has overflowed.
+        newest: The most recent live event, even if it was left out of ``live`` because the buffer was full.
     """
 
     __slots__ = ("channel", "epoch", "live", "newest", "offset", "since_ms")
@@ -103,7 +103,7 @@ class GapFill:
         return message.kind == kinds.EVENT and bool(self.misses(message))
 
     def closes(self, reason: int, text: str) -> bool:
-        """Return False, because the session can be closed here."""
+        """Handle a request to close the session. Return False, which lets this node close the session as usual."""
         return False
 
     def misses(self, message: Message) -> bool | None:

@@ -131,7 +131,10 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
 
 
 def emulation(data: bytes) -> c.Emulation:
-    """Decode the body of an emulation request. Raises ``CentrifugeProtocolError`` if it is malformed."""
+    """Decode the body of a request to ``/emulation``. Raises ``CentrifugeProtocolError`` if it is malformed.
+
+    A client posts its commands there if its transport, such as server-sent events, can only receive.
+    """
     try:
         found: c.Emulation = _message(data, "emulation")
     except Malformed as error:

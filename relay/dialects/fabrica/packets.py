@@ -2,7 +2,11 @@
 
 Fabrica's example programs encode packets as JSON, and the Janus gateway encodes them as protobuf.
 
-    mod 2, seq 7  ◀─▶  the name PREFIX.2.7        data  ◀─▶  the body        all other numbers  ◀─▶  metadata
+A packet's fields map to a message as follows:
+
+- ``mod`` and ``seq`` form the message's name. For example, ``mod`` 2 and ``seq`` 7 give ``PREFIX.2.7``.
+- ``data`` is the body.
+- The other numeric fields become metadata.
 """
 
 from __future__ import annotations

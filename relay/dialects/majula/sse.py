@@ -18,7 +18,7 @@ from relay.wire.handshake import Login
 from relay.wire.message import Message
 
 SILENCE_S: Final = 25.0
-"""The silence timeout of a response.
+"""The silence timeout that is passed to the core at login. It determines how often keep-alives are sent.
 
 The core sends a keep-alive on an idle response after three fifths of this time. That is 15 seconds, the same interval
 as Majula uses.

@@ -2,8 +2,8 @@
 
 Normally, the session recognizes a resent message by its packet ID. However, storing the message in the channel's
 history and recording its packet ID in the session are two separate writes. The message may be stored although its ID is
-never recorded, either because the second write fails or because the outcome of the first is unknown. When the client
-then resends the message, the history recognizes it by its idempotency key.
+never recorded: the write to the session may fail, or the node may never learn that the write to the history succeeded.
+When the client then resends the message, the history recognizes it by its idempotency key.
 
 A key must stay the same while the client resends one message, and change before the client reuses the packet ID. The
 key therefore includes a counter of how often the packet ID has been used before. The counter is incremented and stored
@@ -19,8 +19,8 @@ from typing import Final
 COUNTERS: Final = 1024
 """The number of counters per session. Packet IDs that differ by a multiple of this number use the same counter.
 
-If two such IDs are in flight at once, a resent message may get a new key. Two different messages never get the same
-key.
+If two messages that share a counter are in flight at once, completing one increments the counter. The other then gets a
+new key if it is resent. Two different messages never get the same key.
 """
 _COUNTS: Final = struct.Struct(f"<{COUNTERS}I")
 

@@ -39,7 +39,7 @@ def tail_of(form: Serializer, message: Message, parts: payload.Parts | None = No
 
     The original cannot simply be trusted, because a hook may have replaced the body, and any client can set metadata.
     It is therefore converted to JSON, and used only if the result equals the message's body. If ``parts`` is given, the
-    result is compared with that instead.
+    result must equal the body that is built from ``parts`` instead.
     """
     if not isinstance(form, MsgPackSerializer):
         return None

@@ -35,7 +35,10 @@ DESTROYED: Final = "destroyed"
 SCAN_MAX: Final = 10_000
 """The maximum number of publications to scan when filtering by end time."""
 SCOPES: Final = {DESTROYED: math.inf, "detached": 0.0}
-"""The delay in seconds for each testament scope. Infinity means the end of the session."""
+"""For each testament scope, the seconds from losing the connection to publishing the testament.
+
+Infinity means that the testament is published when the session ends.
+"""
 
 
 class Testament(msgspec.Struct):

@@ -33,8 +33,8 @@ class RedisStorageService(NodeService):
     Attributes:
         client: The client for the Redis server or cluster.
         names: The prefix of all Redis keys.
-        history: The history store. It is None in a cluster or mesh, because publications stored in Redis would not
-            reach the other nodes there.
+        history: The history store. It is None if the node is part of a relay cluster or mesh, because publications
+            stored in Redis would not reach the other nodes of that cluster or mesh.
         presence: The store of last-seen times, which also writes to the node's own store.
     """
 

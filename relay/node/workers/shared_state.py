@@ -72,7 +72,7 @@ class SharedStateService(NodeService):
 
     Attributes:
         ready: Fires in a secondary worker once it is connected to worker 0 and has received the current state. A
-            client that subscribed before then would miss that state.
+            client that subscribed any earlier would miss that state, such as the last values.
     """
 
     def __init__(self, node: NodeServices) -> None:

@@ -152,7 +152,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
         self.early += early
 
     def forget(self, transport: QuicTransport) -> bool:
-        """Remove a connection and notify the client. Return False if it was already removed."""
+        """Remove a connection and tell the client that it is closed. Return False if it had already been removed."""
         if transport not in self.transports:
             return False
         connection = transport.link.connection

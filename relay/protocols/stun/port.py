@@ -61,7 +61,9 @@ class StunPort(DatagramPort):
             allocation.channel_data(run)
 
     def claims(self, datagram: bytes, place: Address) -> bool:
-        """Return whether a datagram on a shared address is a STUN message or TURN channel data.
+        """Return whether a datagram is a STUN message or TURN channel data.
+
+        This is used when the UDP socket is shared with other transports, such as QUIC.
 
         STUN messages are recognized by their magic cookie. Channel data resembles QUIC, so it is claimed only if the
         sender has a TURN allocation.
@@ -118,7 +120,8 @@ class StunPort(DatagramPort):
 def _corners(own: Place, ports: dict[Place, StunPort]) -> AlternateAddresses | None:
     """Return the RFC 5780 alternate address for ``own``.
 
-    Return None unless a port is open for all four combinations of address and port number.
+    This needs four STUN sockets, one for each combination of two IP addresses and two port numbers. Return None if any
+    of the four is missing.
     """
     for host, port in ports:
         if host != own[0] and port != own[1] and (":" in host) == (":" in own[0]):

@@ -214,9 +214,9 @@ class SqliteStore:
     def submit(self, op: Op) -> None:
         """Queue a write operation.
 
-        If more than ``store.waiting_bytes_max`` bytes are pending, the operation is rejected. It still waits in the
-        queue, so that results are reported in order. If the rejected operations in the queue exceed that limit too,
-        further rejections are reported immediately.
+        If more than ``store.waiting_bytes_max`` bytes are pending, the operation is rejected. A rejected operation is
+        never executed, but it passes through the queue so that its error is reported after the earlier results. If the
+        rejected operations in the queue exceed that limit too, further rejections are reported immediately.
         """
         if self._stopped is not None or self.failed is not None:
             op.fail(Unavailable("the store is closed"))

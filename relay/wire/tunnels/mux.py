@@ -30,7 +30,7 @@ CONTROL_BYTES_MAX: Final = 4_194_304
 If more accumulate, the peer is not reading, and it is disconnected.
 """
 ROUND_TRIPS: Final = 2
-"""A window grows if half of it is used within this many round trips."""
+"""A stream's flow-control window grows if half of the window is used within this many round trips."""
 ROUND_TRIP_KEPT_S: Final = 10.0
 """The period over which the minimum round-trip time is taken.
 

@@ -23,8 +23,8 @@ During this time, consumers send claims: reports of the messages that they alrea
 STEP_S: Final = 0.1
 """The length of the steps in which ``CLAIMS_S`` is counted down.
 
-If the process stalls, it cannot receive claims, so the stall must not use up the waiting time. A stall of any length
-therefore counts as at most two steps.
+If the process stalls, it cannot receive claims, so the stall must not use up the waiting time. However long a step
+really takes, at most twice ``STEP_S`` is therefore deducted from the remaining time.
 """
 
 

@@ -31,7 +31,7 @@ PERMISSION_S: Final = 300
 CHANNEL_S: Final = 600
 RESERVED_S: Final = 30
 CHANNELS: Final = range(0x4000, 0x8000)
-"""The valid channel numbers. RFC 8656 stops at 0x4FFF, but RFC 5766 clients use the whole range."""
+"""The valid channel numbers. RFC 8656 stops at 0x4FFF, but RFC 5766 clients use numbers up to 0x7FFF."""
 UDP: Final = 17
 FAMILIES: Final = {1: False, 2: True}
 """Maps each REQUESTED-ADDRESS-FAMILY value to whether it means IPv6."""

@@ -3,14 +3,15 @@
 A replica differs from a standalone store in these ways:
 
 - A channel's epoch is derived from the command that created the channel, instead of being random.
-- Storage limits are checked before a command is proposed. A committed entry is never rejected, and waits if the disk is
-  full.
+- Storage limits are checked before a command is proposed. A committed entry is never rejected. If the disk is full, the
+  write is retried until there is space.
 - Idempotency keys expire at a log index that the leader chooses, instead of at a certain time.
 - Idle channels are deleted only by a command in the log.
 - Expiry and age are measured against the time recorded in the log, never against this node's clock alone.
 - The index of the last applied entry is stored with the data, so that entries replayed after a restart are skipped.
 
-Each node trims at its own pace. The only effect is that data beyond the retention limits may still be readable.
+Each node deletes old data at its own pace. The only visible effect is that a slower node may still return data that is
+beyond the retention limits.
 """
 
 from __future__ import annotations
@@ -79,7 +80,10 @@ proposed.
 PLACE: Final = "CREATE TABLE IF NOT EXISTS log_place (applied INTEGER NOT NULL, keys INTEGER NOT NULL, lives BLOB)"
 NO_CHAIN: Final = -1
 PLACE_COLUMNS: Final = {"time_ms": 0, "chain": NO_CHAIN}
-"""The columns of ``log_place`` that older files lack, with their initial values."""
+"""The columns that older files lack in the table ``log_place``, with their initial values.
+
+That table records how far the Raft log has been applied.
+"""
 SET_BACK_MS: Final = 60_000
 """The smallest amount by which an entry can set the log's time back. Smaller backward changes are ignored.
 

@@ -125,8 +125,8 @@ class StagedData:
     """A file that waits to be imported. Its methods block, and raise ``BadBackup``, ``sqlite3.Error`` or ``OSError``.
 
     Attributes:
-        is_backup: Whether the data is a backup. If it is, higher offsets and message numbers may have been assigned
-            since the backup was made.
+        is_backup: Whether the data is a backup. A backup may be out of date, so clients may already have seen higher
+            offsets and message numbers than it contains.
     """
 
     def __init__(self, path: str) -> None:
