@@ -6,7 +6,7 @@ The node waits for the following hooks to finish. They may be asynchronous, and 
 connection or message.
 
     accept             a new connection
-    before_message     every session frame; returns a replacement message, or None to leave it unchanged
+    before_message     every message from a session; returns a replacement message, or None to leave it unchanged
     before_publish     every publication; returns a replacement message, or None
     before_subscribe   a subscription; receives the session, the name and the subscribe message
 
@@ -15,8 +15,8 @@ The other hooks are notifications, whose errors are only logged: ``after_message
 seconds if the plugin has that attribute.
 
 A plugin can set ``message_names`` to a list of patterns. Its ``before_message``, ``before_publish`` and
-``after_message`` hooks then run only for publications, pushes and calls whose names match one of the patterns. All
-other messages can still be handled by the C fast path.
+``after_message`` hooks then run only for publications, pushes and calls whose names match one of the patterns. The
+remaining messages need no call to this plugin, so relay's C code (the fast path) can still route them.
 
 Plugins run in order, and each receives the message returned by the previous one. No Deferred is created unless a hook
 actually suspends. If a hook raises a ``RelayError``, the client receives that error; any other exception becomes

@@ -139,7 +139,8 @@ def _text(shape: inspect.StructType) -> str:
 def _title(paths: list[str]) -> str:
     """Return a section's title, which is the least deeply nested of the ``paths`` at which it occurs.
 
-    Paths under ``auth`` are preferred, so that permissions are listed there.
+    A path under ``auth`` wins over all others. The section for permissions, which occurs at several paths, therefore
+    gets a title that starts with ``auth``.
     """
     path = min(paths, key=lambda each: (not each.startswith("auth."), each.count(".")))
     return f"`{path}`" if path else "Top level"

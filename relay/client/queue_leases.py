@@ -1,7 +1,8 @@
 """Tracks a consumer's unsettled messages, renews their leases and suppresses duplicates.
 
 A message is *settled* when the application acknowledges it or returns it to the queue. Its *lease* is the time that the
-server waits for this before it delivers the message again. Until it is settled, a message is in one of these stages:
+server waits for the message to be settled before it delivers the message again. Until it is settled, a message is in
+one of these stages:
 
     WAITING   buffered for an iterator or a handler
     IN_HAND   returned by an iterator, and the application has not requested the next message yet
@@ -10,7 +11,8 @@ server waits for this before it delivers the message again. Until it is settled,
 
 Leases are renewed for at most ``held_s_max``. A message can still be redelivered if the server cannot renew leases, the
 event loop stalls or the session is lost. The duplicate is not passed to the application. If the original is still being
-processed, settling it also settles the duplicate. If the original was recently acknowledged, the ack is sent again.
+processed, settling the original also settles the duplicate. If the original was recently acknowledged, the ack is sent
+again.
 """
 
 from __future__ import annotations

@@ -3,9 +3,9 @@
 Stored data carries wall-clock timestamps, because a monotonic clock does not survive a reboot. But the wall clock can
 jump forwards or backwards (a *step*), and a forward step would make all data appear older than it is.
 
-To find the data that is older than some duration, this module therefore looks for the lowest value that the wall clock
-showed during the latest period of that length. Anything with an earlier timestamp is certainly old enough. A step thus
-never makes data expire early. It can delay expiry, but only until that duration has passed.
+To find the data that is more than N seconds old, this module therefore looks for the lowest value that the wall clock
+showed during the last N seconds. Anything with an earlier timestamp is certainly old enough. A step thus never makes
+data expire early. It can delay expiry, but only until N seconds after the step.
 
 For example, suppose that data expires after two hours, and that at 12:00 the clock jumps ahead by a whole day. One hour
 later, the lowest value that the clock showed during the last two hours is 11:00 on the first day. Data with the

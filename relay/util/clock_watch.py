@@ -1,8 +1,8 @@
 """Detects jumps in the system clock, and notifies code that waits for a wall-clock time.
 
 Timeouts, leases and backoffs are durations, measured by the reactor's monotonic clock. Wall-clock deadlines, such as
-``deliver_at`` and token expiry, are converted to durations and use the same timers. Their timers therefore fire at the
-wrong time if the system clock is set or the host is suspended.
+``deliver_at`` and token expiry, are converted to durations and use the same timers. The timer for a wall-clock deadline
+therefore fires at the wrong time if the system clock is set or the host is suspended.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from twisted.logger import Logger
 LOOK_S: Final = 0.25
 """Seconds between comparisons of the system clock with the monotonic clock.
 
-A jump is detected within this time, so it cannot delay a wall-clock deadline by more than that.
+A jump is detected within ``LOOK_S`` seconds, so it delays a wall-clock deadline by at most ``LOOK_S``.
 """
 STEP_S: Final = 0.25
 """The smallest clock jump to report, in seconds. Smaller ones accumulate until they reach this size."""

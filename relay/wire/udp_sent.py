@@ -1,7 +1,7 @@
 """Tracks the frames that ``relay.wire.udp_link`` has sent reliably and that are not acknowledged yet.
 
-A frame gets a new packet number each time it is retransmitted. Its earlier numbers are remembered, because an
-acknowledgement for one of them shows that the retransmission was unnecessary.
+A frame gets a new packet number each time it is retransmitted. The frame's earlier packet numbers are remembered. If an
+earlier packet is acknowledged after all, it was not lost, and the retransmission was unnecessary.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The interfaces that each broker module implements, and the record types that they exchange."""
+"""The interfaces that each broker module implements, and the record types that they exchange.
+
+In the constructors described below, the argument ``site`` is a ``ConnectionParams``.
+"""
 # ruff: noqa: N805 - interfaces have no self
 
 from __future__ import annotations

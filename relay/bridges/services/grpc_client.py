@@ -1,8 +1,9 @@
 """Forwards calls as unary gRPC calls. The body is the request message, which relay does not parse.
 
-Each instance gets one HTTP/2 connection, implemented with h2 because grpcio would need its own event loop. A call can
-safely be retried if the instance refuses its stream, or sends a GOAWAY frame whose last stream ID is lower than the
-call's. In both cases, the call was not processed (RFC 9113, section 8.7).
+An *instance* is one server of an external gRPC service. Each instance gets one HTTP/2 connection, implemented with the
+h2 library because grpcio would need its own event loop. A call can safely be retried if the instance refuses its
+stream, or sends a GOAWAY frame whose last stream ID is lower than the call's. In both cases, the call was not processed
+(RFC 9113, section 8.7).
 
 Source: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md.
 """

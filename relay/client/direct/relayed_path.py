@@ -15,8 +15,8 @@ from relay.wire.message import Message
 WINDOW_BYTES: Final = 393_216
 """The size of the send window.
 
-By default, the node buffers 1 MiB for each receiver. The window is small enough to fit in that buffer twice, which
-allows for a retransmission.
+By default, the node buffers 1 MiB for each receiver. That buffer has space for two full windows of data: the original
+transmission and one retransmission.
 """
 BATCH_BYTES: Final = 131_072
 BATCHES_MAX: Final = 4

@@ -58,7 +58,10 @@ class NodeSignaling:
         return servers
 
     async def method(self, caller: Kind, callee: Kind) -> Method:
-        """Choose the method with the fewest failures since the last success. The node's ranking breaks ties."""
+        """Choose the hole punching method that has failed least often since the last successful attempt.
+
+        Ties are broken by the order in which the node recommends the methods.
+        """
         methods = methods_for(caller, callee) if self.seen else ("dial",)
         if len(methods) > 1:
             order = (await self._call_node("$direct.plan", {"caller": caller, "callee": callee})).value
@@ -73,6 +76,6 @@ class NodeSignaling:
 
 
 def _at(url: str, host: str) -> str:
-    """Insert the node's host into a URL of the form ``SCHEME::PORT``."""
+    """Insert the node's host into a URL that lacks one: ``stun::3478`` becomes ``stun:HOST:3478``."""
     scheme, _, rest = url.partition(":")
     return f"{scheme}:{host}{rest}" if rest.startswith(":") else url

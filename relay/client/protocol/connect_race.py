@@ -103,7 +103,10 @@ class ConnectRace:
             self.next_at = now + self._options.fallback_delay_s
 
     def win(self, attempt: int) -> None:
-        """Make ``attempt`` the winner and abort the others. They are retried if the winner's handshake fails."""
+        """Make ``attempt`` the winner and abort the others.
+
+        The aborted attempts are retried if the winner's handshake fails.
+        """
         self.way = self.running.pop(attempt)
         self.attempt = attempt
         self.deadline = self._due[attempt]

@@ -8,9 +8,10 @@ silence before the next ping doubles each time, up to the heartbeat interval, an
 ICMP "port unreachable" error can be forged, so it does not close the connection. Instead, it triggers a ping with the
 short timeout ``DOUBT_S``.
 
-After a network outage, TCP may delay its next retransmission for as long as the outage lasted. Reconnecting takes only
-seconds. A stream connection that has been receiving data continuously, as in a game, is therefore also pinged after
-``QUIET_S`` of silence, so that the client notices an outage early.
+After a network outage, TCP may delay its next retransmission for as long as the outage lasted. Opening a new connection
+takes only seconds, so it is faster than waiting for that retransmission. A stream connection that has been receiving
+data continuously, as in a game, is therefore also pinged after ``QUIET_S`` of silence, so that the client notices an
+outage early.
 """
 
 from __future__ import annotations
@@ -71,7 +72,10 @@ class HeartbeatMonitor:
         return self.heard_at - self._began >= BUSY_S
 
     def ask(self, now: float) -> bool:
-        """Return True if a ping should be sent, or False if the previous one has timed out."""
+        """Decide what to do at the time that ``next`` returned.
+
+        Return True if a ping should be sent. Return False if the previous ping has timed out.
+        """
         if self._until is not None:
             return False
         answer_s = min(self._answer_s, BUSY_ANSWER_S) if self._busy() else self._answer_s

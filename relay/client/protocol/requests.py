@@ -4,7 +4,8 @@ Each request has a sequence number, ``seq``, which the response repeats. A reque
 times out, is abandoned or loses its session. Its ``fate`` determines what happens to it if the session cannot be
 resumed:
 
-    fail    If it was sent, it fails with ConnectionClosed and an unknown outcome. If not, the new session sends it.
+    fail    If it was already sent, it fails with ConnectionClosed, and whether it took effect is unknown.
+            If it was not sent yet, it is sent in the new session.
     again   It is sent again, because it is idempotent.
     done    It succeeds, because the end of the session had the same effect as the request.
     drop    It is discarded, because it sets up session state that the requesting code will restore anyway.

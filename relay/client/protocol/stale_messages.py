@@ -1,8 +1,9 @@
 """Finds queued or unacknowledged messages that are no longer worth sending.
 
 Only messages that expect no response can be stale. Such a message is stale once its ``ttl_ms`` has passed. A message
-with the ``latest`` flag is also stale once a newer one has the same name and conflation key. A message without that
-flag is never superseded, because the channel may store every message in its history.
+with the ``latest`` flag is also stale once a newer message supersedes it, by having that flag, the same name and the
+same key (see ``latest_key``). A message without the ``latest`` flag is never superseded, because the channel may store
+every message in its history.
 """
 
 from __future__ import annotations

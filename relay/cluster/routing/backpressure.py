@@ -3,8 +3,8 @@
 Each peer has a send queue that holds up to ``queue_bytes_max`` bytes. When the queue is half full, clients that send to
 the peer are paused briefly. When it is full, events for the peer are dropped.
 
-Events with the ``latest`` flag are an exception. Such an event supersedes earlier events with the same key, so the
-newest event for each key is saved and sent once there is space.
+An event with the ``latest`` flag supersedes earlier events with the same key. When the queue is full, the newest
+``latest`` event for each key is therefore saved instead of dropped, and is sent once there is space.
 """
 
 from __future__ import annotations

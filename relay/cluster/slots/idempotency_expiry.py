@@ -28,8 +28,8 @@ NOTES_MAX: Final = 10_000
 YOUNG_S: Final = 15.0
 """The usual interval between checkpoints.
 
-A key that is younger than this is also never deleted just because there are more than ``keys_max`` keys. A node may
-retry an enqueue for 10 seconds, and the key must still exist then.
+It is also the age that a key must reach before it can be deleted to get back below ``keys_max`` keys. A node may retry
+an enqueue for 10 seconds, and the key must still exist then.
 """
 
 

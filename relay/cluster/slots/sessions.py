@@ -150,7 +150,10 @@ class SlotSessions:
         exchange.follow(lambda node: None, self._met)
 
     def serve(self, core: ISessionHolder) -> OrphanAdopter:
-        """Report adopted and lost sessions to ``core``. Return the adopter, which the caller must start."""
+        """Report adopted and lost sessions to ``core``.
+
+        Return the ``OrphanAdopter``, which takes over the sessions of lost holders. The caller must start it.
+        """
         self._core = core
         return self._orphans
 

@@ -1,8 +1,12 @@
 """Handles ``history`` requests, which read one page of a channel's publications.
 
-    history {after, before, since_time, limit, backwards, epoch, tags}
-    ◀ reply more   one per publication: its body, codec and fields, with ``offset``, ``epoch``, ``accepted_at``
-    ◀ reply        {epoch, first, last, next}; pass a non-zero ``next`` as ``after`` (backwards: ``before``)
+1. The client sends ``history {after, before, since_time, limit, backwards, epoch, tags}``.
+2. The node sends one reply with the ``more`` flag for each publication. The reply has the publication's body, codec and
+   fields, as well as ``offset``, ``epoch`` and ``accepted_at``.
+3. The node sends the final reply, ``{epoch, first, last, next}``.
+
+If ``next`` is not 0, there is another page. To read that page, the client passes ``next`` as ``after``, or as
+``before`` if it is reading backwards.
 
 A page is limited by ``history.page_messages_max`` and ``page_bytes_max``. The node therefore never has to buffer more
 than one page for a slow reader. Reading a history requires permission to subscribe to the channel.

@@ -45,7 +45,10 @@ class SharedSubscription:
         self.members: deque[Session] = deque()
 
     def next(self, skip: Session | None, audience: Callable[[Session], bool] | None) -> Session | None:
-        """Choose the next member in ``audience`` other than ``skip``, or return None if there is none."""
+        """Choose the next member other than ``skip``, or return None if there is none.
+
+        If the predicate ``audience`` is given, only the members that it accepts are considered.
+        """
         chosen, best = None, 4
         for session in self.members:
             if session is skip or (audience is not None and not audience(session)):

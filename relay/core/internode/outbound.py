@@ -124,8 +124,8 @@ def addressed(hub: Hub, realm: Realm, target: Target, action: Action, name: str)
     """Return the local receivers of a push or call from another node.
 
     If the target is a user, the sender's node has already checked that the sender may address that user. The remaining
-    checks use the sender's permission patterns in ``target.may``. A user target without patterns means that the sender
-    is unrestricted, so those checks are skipped.
+    checks use the sender's permission patterns in ``target.may``. If the target is a user and ``target.may`` is empty,
+    the sender is unrestricted, and the remaining checks are skipped.
 
     Raises:
         Denied: If the sender may not reach the receivers.

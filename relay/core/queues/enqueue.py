@@ -51,7 +51,11 @@ def inbox_of(user: str) -> str:
 
 
 class EnqueueHandler:
-    """Stores pushes in queues. ``behind`` delays a session's later frames until its pushes have been stored."""
+    """Stores pushes in queues.
+
+    ``behind`` is the ``FrameSequencer`` that delays a session's later frames until the session's pushes have been
+    stored.
+    """
 
     def __init__(self, hub: Hub, registry: QueueRegistry, behind: FrameSequencer) -> None:
         self._hub = hub

@@ -70,7 +70,10 @@ class RoomTransport:
         self.tell(node, session.realm.name, Target(internode.ROOM, room, text=session.id, node=node), message, session)
 
     def to_session(self, realm: str, room: str, session: str, message: Message) -> bool:
-        """Send a message from a room to the gateway of ``session``. Return False if no node has the session."""
+        """Send a message from a room to ``session``, through the room gateway on the node that has the session.
+
+        Return False if no node has the session.
+        """
         hub, node = self._hub, HERE
         if session not in hub.sessions:
             node = (

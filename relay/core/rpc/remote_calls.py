@@ -4,10 +4,12 @@
        ── further chunks ═══════════════════════════════════════════════════════════════════════▶──
        ◀── partial replies, reply, error ═══════════════════════════════════════════════════════◀──
 
-The caller's node enforces the deadline and chooses a node, which then chooses one of its providers. If that node turns
-out to have no provider, the call is sent to another node. This is not possible for a streamed call once its second
-chunk has been sent. If the provider's node is lost, the provider may already have started the call. The call is
-therefore not retried, and fails with ``provider_lost``.
+A *provider* is a session that handles calls to a procedure. The caller's node enforces the deadline and chooses a
+destination node. The destination then chooses one of its providers. If the destination turns out to have no provider,
+the call is redirected to another node. A streamed call can be redirected only until its second chunk has been sent.
+
+If the provider's node is lost, the provider may already have started the call. The call is therefore not retried, and
+fails with ``provider_lost``.
 """
 
 from __future__ import annotations

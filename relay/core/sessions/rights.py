@@ -1,7 +1,8 @@
 """Ends a session's subscriptions, registrations and consumers when its credential no longer allows them.
 
 A request is authorized once, when it arrives. A subscription, registration, consumer or watch then stays in effect,
-even though the session's permissions can change. Every event that can change them therefore triggers two steps:
+even though the session's permissions can change. Every event that can change the permissions therefore triggers two
+steps:
 
     login, bind, refresh ─┐
     resume, migration     ├─▶ review the credential ─▶ recheck everything that the session holds

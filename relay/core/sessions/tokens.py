@@ -17,15 +17,18 @@ if TYPE_CHECKING:
 class TokenIndex:
     """Finds sessions by token, and closes sessions whose credentials expire. There is one per node.
 
-    A client is asked to refresh its credentials ``auth.expiry_warning_s`` before they expire, but not before half of
-    their remaining lifetime has passed. A client with short-lived tokens would otherwise refresh them in a busy loop.
+    A client is asked to refresh its credentials ``auth.expiry_warning_s`` before they expire. However, the request
+    waits at least until halfway between the time when the client presented the credentials and their expiry. Without
+    that wait, a client with short-lived tokens would refresh them in a busy loop.
     """
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
         self._tokens: dict[tuple[str, str], dict[Session, None]] = {}
         self._rebound: dict[tuple[str, str], dict[Session, None]] = {}
-        """The sessions that ``bind`` has assigned to a different user, by realm and by the user that they logged in as.
+        """The sessions that ``bind`` has assigned to a different user.
+
+        The key is the realm and the user that the session originally logged in as.
         """
         hub.clock_watch.tell.append(self._clock_set)
 

@@ -183,8 +183,8 @@ def read(data: bytes, commands_max: int) -> Iterator[tuple[int, object]]:
 def checked(command: Command, empty: bool) -> tuple[int, object]:
     """Return a command's ID and request.
 
-    Raises ``CentrifugeProtocolError`` if the command is incomplete. The exception is a pong, which has no content at
-    all; the caller indicates this by setting ``empty``.
+    Raises ``CentrifugeProtocolError`` if the command lacks a request, or lacks an ID that it needs. A pong is valid
+    although it has no content at all. The caller sets ``empty`` to indicate a pong.
     """
     request = command.request()
     if request is None and not empty:

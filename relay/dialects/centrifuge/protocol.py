@@ -41,7 +41,11 @@ HEARTBEATS_TO_PING: Final = 1.5
 """The core pings at most this many heartbeat intervals after the client's last activity."""
 VERSION: Final = "relay"
 FRAME: Final = 0
-"""The value to store in ``DialectProtocol.ready``. Each encoding has only one variant of its shared frames."""
+"""The value to store for a channel in ``DialectProtocol.ready``.
+
+That value selects a variant of the event frame that is encoded once and shared by many clients. Each Centrifuge
+encoding has only one variant, so the value is always 0.
+"""
 FOSSIL: Final = "fossil"
 """The delta format that the SDKs support."""
 PUSH_FIELDS: Final = ("recoverable", "positioned", "epoch", "offset", "data")
@@ -211,7 +215,8 @@ class CentrifugeProtocol(DialectProtocol):
     def _refreshed(self, asked: PendingCommand, message: Message) -> Json:
         """Apply a refreshed token.
 
-        If it lists different channels than the previous token, close the connection so that the SDK reconnects.
+        If the new token lists different channels than the previous token, close the connection so that the SDK
+        reconnects.
         """
         before, claims = self._requests.claims, asked.detail
         self._requests.claims = claims

@@ -40,8 +40,11 @@ class Route(msgspec.Struct, frozen=True, omit_defaults=True):
 class Instance(msgspec.Struct, omit_defaults=True):
     """A registry record of a gateway, node or mesh instance.
 
-    ``name`` and ``kind`` are ``gate``, ``node`` or ``mesh``. A user is bound to at most one node per ``alias``. Only a
-    mesh instance has ``services``.
+    ``name`` and ``kind`` are ``gate``, ``node`` or ``mesh``. A mesh instance is a server that offers RPC services, and
+    only it has ``services``.
+
+    Several nodes can share an ``alias``. A user is bound to at most one of those nodes, which then receives the user's
+    frames for stateful routes.
     """
 
     id: str

@@ -1,6 +1,8 @@
 """The built-in functions that every Majula node offers under the provider name ``init``.
 
 If a relay procedure with the same name is registered, it is called instead of the built-in function.
+
+Majula is a third-party network that relay can join as a node (see docs/integrations/majula.md).
 """
 
 from __future__ import annotations
@@ -50,7 +52,10 @@ class _Provider(msgspec.Struct):
 
 
 def parameters(params: bytes, type_: type[T]) -> T:
-    """Decode ``Params`` as ``type_``, accepting numbers given as strings, as in a URL. Raises ``BadBody``."""
+    """Decode a call's JSON parameters as ``type_``. Raises ``BadBody``.
+
+    Numbers may be given as strings, as they are in a URL.
+    """
     try:
         return msgspec.json.decode(params, type=type_, strict=False)
     except UNREADABLE as error:
@@ -58,7 +63,10 @@ def parameters(params: bytes, type_: type[T]) -> T:
 
 
 def listed(params: bytes, services: Iterable[tuple[str, str]]) -> bytes:
-    """Build the result of ``allrpcs``. Raises ``BadBody`` for invalid parameters."""
+    """Build the result of the built-in function ``allrpcs``, which lists one provider's functions.
+
+    Raises ``BadBody`` for invalid parameters.
+    """
     wanted = parameters(params, _Provider).rpc_provider
     found = {function for provider, function in services if provider == wanted}
     if wanted == INIT:

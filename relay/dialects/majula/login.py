@@ -1,4 +1,7 @@
-"""Validates the IDs that clients of Majula's APIs choose for themselves. The ID becomes the session's user."""
+"""Validates the IDs that clients of Majula's APIs choose for themselves. The ID becomes the session's user.
+
+Majula is a third-party network that relay can join as a node (see docs/integrations/majula.md).
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Majula's signaling server, through which nodes set up direct connections.
 
+In this module, a *node* is a member of a Majula network (docs/integrations/majula.md) that connects to relay as a
+client.
+
 Connection requests are mapped to relay's own signaling calls (see "Signaling" in ``docs/guides/peer-to-peer.md``).
 
     requesting node                           the core                        target node
@@ -47,7 +50,9 @@ REQUEST: Final = "request_kcp_connection"
 NOT_FOUND: Final = "target node not found"
 HEARTBEAT: Final = 1
 REGISTERED: Final = 2
-"""The sequence number of the ping that is sent to the core for a registration. Heartbeats use another number.
+"""The sequence number of the ping that is sent to the core when a node repeats its registration.
+
+The ping for a heartbeat has the sequence number ``HEARTBEAT``.
 
 The node's heartbeat or registration is answered only when the core has answered the ping. This keeps the response in
 order with the connection's other output.

@@ -41,7 +41,10 @@ BRIDGE: Final = 0x80
 """The bit of the protocol level with which a Mosquitto bridge identifies itself in MQTT 3.1 and 3.1.1."""
 _PUBLISH_CODES: Final = frozenset((0x00, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99))
 _RELEASE_CODES: Final = frozenset((0x00, 0x92))
-"""The reason codes of PUBACK and PUBREC, and those of PUBREL and PUBCOMP (MQTT 5 sections 3.4.2.1 and 3.6.2.1)."""
+"""The reason codes of PUBREL and PUBCOMP (MQTT 5 section 3.6.2.1).
+
+``_PUBLISH_CODES`` holds the reason codes of PUBACK and PUBREC (section 3.4.2.1).
+"""
 
 
 class UnsupportedVersion(MqttProtocolError):

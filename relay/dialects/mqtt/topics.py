@@ -54,8 +54,8 @@ class TopicFilter(msgspec.Struct, frozen=True):
     """A parsed topic filter.
 
     Attributes:
-        names: The relay patterns that it matches.
-        asks: The names to subscribe to in the core.
+        names: The filter translated to relay patterns. For example, ``a/#`` becomes ``a.**`` and ``a``.
+        asks: The names that relay subscribes to for this filter. Those of a shared subscription start with ``$group``.
         shared: Whether it is a shared subscription.
         narrowed: Whether ``asks`` covers only the part of the filter that the client may read.
     """

@@ -340,5 +340,8 @@ def _plain(value: Any) -> Any:
 
 
 def _untagged(value: object) -> object:
-    """Convert a CBOR-only value in a message's options. Anything but a tagged value becomes null."""
+    """Convert a value in a CBOR message's options that MessagePack cannot represent.
+
+    A value with a CBOR tag is converted by ``cbor_values.untagged``. Any other value becomes null.
+    """
     return cbor_values.untagged(value) if isinstance(value, cbor2.CBORTag) else None

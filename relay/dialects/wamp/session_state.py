@@ -5,6 +5,8 @@ WAMP clients do not acknowledge messages. Instead, a pong proves that everything
     frames ─▶ ping ─▶ frames …          only one ping is in flight at a time
     ◀── pong                            all frames before the ping now count as received
 
+A *session frame* is a message to the client that relay counts, so that the message can be replayed.
+
 When a client resumes its session, the events that were sent after the last answered ping are replayed. Clients treat a
 duplicate result or invocation as a protocol violation, so those are sent only once and may be lost with the connection.
 """

@@ -1,9 +1,9 @@
 """A file that is being received, and can be resumed after an interruption.
 
-The file is divided into fixed-size chunks, and each chunk may arrive in several pieces. On disk, the content is stored
-as a sparse file, followed by the hash of each verified chunk. The hashes show which chunks are still missing. Writes
-are not synced. Instead, each chunk is checked against its hash when the file is reopened. This check also detects
-writes that a power failure left incomplete.
+The file is divided into fixed-size chunks, and each chunk may arrive in several pieces. The file on disk is sparse. It
+holds the content, followed by a table with space for one hash per chunk. A hash is written once its chunk has been
+verified, so the gaps in the table show which chunks are still missing. Writes are not synced. Instead, each chunk is
+checked against its hash when the file is reopened. This check also detects writes that a power failure left incomplete.
 """
 
 from __future__ import annotations

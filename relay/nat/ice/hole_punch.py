@@ -12,7 +12,8 @@ Each side sends probe datagrams to the other until a probe is answered. The side
 
 The first probes have a low time-to-live (TTL), so they create a mapping in the local NAT but expire before they reach
 the remote NAT. This matters if the remote NAT has no firewall. If a probe reached that NAT before the peer had sent
-anything, the NAT would give the peer a different port from the one that was announced.
+anything, the NAT would treat the peer's announced port as taken. The peer's own probes would then leave from a
+different port.
 
 Each step waits for the peer's signal instead of a timer, so a late signal or a stalled process only delays the attempt.
 

@@ -1,8 +1,8 @@
 """Stores recent versions of the proxy's routing table in a file, for rollback and to survive restarts.
 
 The table can be changed in two places: in the configuration file, and at run time through the admin API. At start-up or
-reload, the table in the file becomes a new version only if it has been edited since it was last loaded. Otherwise, the
-latest run-time change stays active.
+reload, the configuration file's table becomes a new version only if it differs from the table that was last loaded from
+that file. Otherwise, the latest run-time change stays active.
 """
 
 from __future__ import annotations

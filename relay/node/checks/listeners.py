@@ -234,7 +234,7 @@ def _dialects(listener: Listener, path: str) -> Iterator[str]:
 
 
 def _signaling(listener: Listener, path: str) -> Iterator[str]:
-    """Check the settings of Majula's signaling server."""
+    """Check the settings of the signaling server for Majula networks (``relay.dialects.majula.signaling``)."""
     if SIGNALING not in listener.protocols:
         if listener.majula_signaling != Listener(address=listener.address).majula_signaling:
             yield f"{path}.majula_signaling: has no effect without {SIGNALING} in {path}.protocols"

@@ -5,8 +5,9 @@
                                      └──── a leader is known again ◀── no majority ◀────┘
 
 A node that cannot reach a majority of the voters still reports itself as ready for ``cluster.unready_after_s`` seconds.
-An ordinary leader election therefore does not make it unready. The same grace period applies after start-up, so a
-process supervisor can start the nodes one at a time and wait for each to become ready.
+An ordinary leader election therefore does not make it unready. The same grace period applies after start-up, so the
+first node is ready even though it has no majority yet. A process supervisor can thus start the nodes one at a time and
+wait for each to become ready.
 """
 
 from __future__ import annotations
@@ -138,6 +139,6 @@ class ClusterHealth:
     def _confirmation_ended(self, number: int, error: RelayError | None) -> None:
         """Finish a check of whether Raft group ``number`` has caught up, so that ``poll`` can start another if needed.
 
-        If the check succeeded, the group has already set its own ``caught_up`` attribute.
+        The result is not recorded here, because the group sets its own ``caught_up`` attribute when the check succeeds.
         """
         self._confirming.discard(number)

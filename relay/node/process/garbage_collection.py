@@ -32,7 +32,7 @@ _NEVER: Final = 2**31 - 1
 
 
 def postpone_collections() -> None:
-    """Avoid collections during start-up. They would take a fifth of its time, and find almost no garbage."""
+    """Avoid collections during start-up. They would take a fifth of the start-up time, and find almost no garbage."""
     gc.set_threshold(STARTUP_THRESHOLD)
 
 

@@ -1,8 +1,9 @@
 """Support for dropping root privileges (``twistd --uid``) and for reporting start-up errors from a daemon.
 
 Ports and data files are opened as root, and ownership of the files is then transferred to the target user. If that user
-cannot read a certificate, the node warns at start-up. Without the warning, the problem would go unnoticed until the
-renewed certificate fails to load.
+cannot read a certificate, the node warns at start-up. The first load of the certificate succeeds, because the node is
+still root. Without the warning, the problem would therefore go unnoticed until the certificate is renewed and has to be
+loaded again.
 """
 
 from __future__ import annotations

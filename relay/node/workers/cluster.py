@@ -7,7 +7,7 @@
 - Workers send last values (retained messages) and changes to shared tables to worker 0, which writes them. Worker 0 in
   turn sends the other workers the changes that it reads from the Raft log.
 - A will is a message that is published when its client is lost. Each will is stored with an ID that identifies the
-  worker process that serves the client, so it is also published if that process dies.
+  worker process that serves the client. If that process dies, its wills can thus be found and published.
 - Worker 0 answers ``$raft`` calls; see ``procedures``.
 """
 

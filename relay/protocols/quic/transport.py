@@ -9,8 +9,8 @@ for lost packets. These are called out-of-band messages, or ``apart`` in identif
                                                         └─ out of band ────────────────────▶ StreamProtocol.apart
 
 An attacker can replay data that a client sends before the QUIC handshake is complete (0-RTT data). Only the first frame
-of such data, which is relay's own handshake request (hello), is delivered and answered. The rest is buffered until the
-handshake shows that the data is not a replay.
+of such data, the hello that opens a relay session, is delivered and answered. The rest is buffered until the completed
+QUIC handshake shows that the data is not a replay.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class QuicTransport(DatagramTransport):
         self.link = QuicLink(connection, self)
         self.ids: set[bytes] = set()
         self.opening = True
-        """Whether the handshake is still in progress."""
+        """Whether the QUIC handshake is still in progress."""
         self._paused = False
         self._held: list[bytes | Message] = []
         self._early: bytes | None = b""

@@ -2,12 +2,13 @@
 
 SQLite 3.7.0 to 3.51.2 can lose committed pages (fixed in 3.51.3, and backported to 3.50.7 and 3.44.6). The bug occurs
 if a checkpoint starts when the log is already fully checkpointed, and a concurrent commit then resets the log. The
-checkpoint mistakes the new log for the old one, and marks frames as copied although it has not copied them.
+checkpoint mistakes the new log for the old one, and marks frames (logged pages) as copied although it has not copied
+them.
 
-:class:`Checkpointer` therefore starts a checkpoint only if something was logged since the last complete one. To track
-this, the writer makes sure that the first transaction after a complete checkpoint changes a row, and so writes to the
-log. Because a checkpoint may be running in another thread, the writer notifies the checkpointer both before and after
-that transaction's COMMIT::
+:class:`Checkpointer` therefore starts a checkpoint only if something was logged since the last complete one. A
+transaction that changes nothing logs nothing. The store's writer thread therefore makes sure that the first transaction
+after a complete checkpoint changes a row. Because a checkpoint may be running in another thread, the writer notifies
+the checkpointer both before and after that transaction's COMMIT::
 
     idle ─▶ begin() ─▶ COMMIT ─▶ end() ─▶ a checkpoint may start ─▶ it copies the whole log ─▶ idle
 

@@ -1,10 +1,12 @@
 """Packs consecutive small publications into one row, because SQLite's cost is mostly per row.
 
-All publications in one row of the ``publications`` table have the same channel, ``at_ms`` and ``expires_ms``. The
-column ``offset`` holds the offset of the row's last publication, and ``more`` holds the number of publications before
-it. The column ``frame`` holds::
+All publications in one row of the ``publications`` table have the same channel, ``at_ms`` and ``expires_ms``. Three
+other columns describe the row's publications:
 
-    the sizes of the first ``more`` frames, u32 little-endian each · all frames, oldest first
+- ``offset`` is the offset of the last publication in the row.
+- ``more`` is the number of publications in the row, minus one.
+- ``frame`` starts with the size of every frame (encoded publication) except the last, each as a little-endian u32.
+  The frames themselves follow, oldest first.
 
 A row with one publication therefore holds just its frame, as every row did before schema version 6.
 
@@ -34,7 +36,8 @@ THIRD_PAGE_BYTES: Final = 1300
 FULL_PAGE_BYTES: Final = 3300
 """A row whose size is between ``THIRD_PAGE_BYTES`` and this value is split into smaller rows.
 
-Rows of such a size could otherwise leave up to half of a 4 KiB page unused.
+Only one or two rows in that size range fit in a 4 KiB page, which could leave up to half of the page unused. Smaller
+rows fit at least three to a page, and a larger row fills most of a page by itself.
 """
 
 COUNT: Final = "(more + 1)"

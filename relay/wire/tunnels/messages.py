@@ -29,10 +29,10 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     Attributes:
         name: The tunnel's name, or '' to let the node choose.
         port: The public port, or 0 to let the node choose.
-        host: For an HTTP tunnel, ``host`` and ``path`` select the requests that are routed to it.
+        host: For an HTTP tunnel, ``host`` and ``path`` select the requests that are routed to the tunnel.
         balance: The load balancing policy. With ``alone``, this client replaces any other client of the same user that
-            has a tunnel with this name. With any other policy, it shares the name with the clients that request the
-            same policy.
+            has a tunnel with this name. With any other policy, all clients that request the same name and policy
+            share the name.
         allow: The networks from which external clients may connect.
         deny: The networks from which external clients may not connect.
         target: The destination, which is shown to operators.

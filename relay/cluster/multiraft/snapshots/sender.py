@@ -5,6 +5,8 @@
     MsgSnap from the core ─▶ background reader ─▶ chunks, at most ``snapshot_window`` unacknowledged
                                                   ─▶ the last one acknowledged ─▶ core: delivered
 
+"The core" is the Raft algorithm (``relay.cluster.raft``). It requests a transfer by emitting a MsgSnap message.
+
 Snapshot chunks have the lowest priority on the connection, so heartbeats and entries overtake them. A failed transfer
 is reported to the Raft core, which retries after the member's next heartbeat response.
 

@@ -10,10 +10,10 @@
                                welcome: resumed, followed by the frames that the client missed
 
 During a migration, every other node sends the session's messages to both the old node and the new node. To divide the
-messages between the two, the new node asks each sending node (``mark``) to insert a *marker* (``marked``) into its
-stream. The old node keeps the messages that precede the marker, and the new node keeps those that follow it. This
-ensures that no message is lost or duplicated. Calls that were in flight continue to pass through the old node until
-they finish.
+messages between the two, the new node sends a ``mark`` request to each sending node. The sending node then inserts a
+*marker* (``marked``) into the stream of messages that it sends to both nodes. The old node keeps the messages that
+precede the marker, and the new node keeps those that follow it. This ensures that no message is lost or duplicated.
+Calls that were in flight continue to pass through the old node until they finish.
 
     manager         handles migration requests from clients and other nodes
     lookup          finds the session that a client wants to resume

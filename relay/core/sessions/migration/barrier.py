@@ -8,9 +8,11 @@ replies only after processing everything that it received earlier from the old n
 
 Before replying, a node also waits for its own outgoing migrations to finish. This protects a *subscriber* that is
 migrating at the same time as a *publisher*. While the subscriber migrates, each sending node inserts a marker into its
-stream. The subscriber's old node buffers the messages before the marker, and its new node buffers the rest. Suppose
-that the publisher moved from a node that has sent its marker to a node that has not. The publisher's later messages
-would then be in the old node's buffer, and the subscriber would receive them before the earlier ones.
+stream. The subscriber's old node buffers the messages before the marker, and its new node buffers the rest.
+
+Suppose that the publisher moved from node A, which has sent its marker, to node B, which has not. The publisher's
+earlier messages, sent from A, would be buffered by the subscriber's new node. Its later messages, sent from B, would be
+buffered by the subscriber's old node. The old node's buffer is delivered first, so the order would be reversed.
 
 For a similar reason, a node that is starting waits for the other nodes' incoming migrations to finish (``meeting`` in
 ``relay.cluster.routing``). The old nodes of those migrations may not have waited for the starting node's marker.

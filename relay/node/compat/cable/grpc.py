@@ -69,8 +69,8 @@ def _content(message: bytes, first: int) -> tuple[int, bytes]:
     """Return the kind and payload of a send request.
 
     They are normally in the protobuf fields numbered ``first`` and ``first + 1``. Earlier versions of Cable put a QoS
-    level in ``first``, which moves the kind and payload up by one. A request is assumed to have this older layout if
-    field ``first + 1`` is a number or field ``first + 2`` is present.
+    level in field ``first``, the kind in ``first + 1`` and the payload in ``first + 2``. A request is assumed to have
+    this older layout if field ``first + 1`` is a number or field ``first + 2`` is present.
     """
     fields = dict(read_fields(message))
     if isinstance(fields.get(first + 1), int) or first + 2 in fields:
