@@ -23,11 +23,12 @@ from relay.cluster.links.handshake import Hello
 from relay.errors import RelayError, Unavailable
 
 LEVEL_1: Final = 1
-"""The first feature level. It covers the additions to logs, snapshots and links that came with feature levels."""
+"""The first feature level. It covers the log, snapshot and link formats added at the same time as levels."""
 LEVEL_2: Final = 2
 """The second feature level, which allows several consecutive publications to be stored together.
 
-They may be a single item in the log (a *run*), and a single row in a store that is copied to another node.
+Such a series of publications (a *run*) may be a single item in the Raft log. It may also be a single row in a store
+that is copied to another node.
 """
 OLDER_SCHEMAS: Final = {0: 4, LEVEL_1: 5}
 """Maps each earlier level to the newest store schema version that every node at that level can open."""

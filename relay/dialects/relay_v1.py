@@ -1,7 +1,7 @@
 """Version 1 of relay's native protocol as dialects: binary or JSON, over streams or message transports.
 
-The protocol is specified in ``docs/reference/protocol.md``. These classes add names and encodings to the codecs in
-``relay.wire``::
+The protocol is specified in ``docs/reference/protocol.md``. Each class wraps a codec from ``relay.wire``, and adds the
+``name`` and ``encoding`` attributes that identify a dialect (protocol adapter)::
 
     BinaryStream     length-prefixed frames             TCP, TLS, Unix sockets; client and server
     BinaryMessages   one frame per message              datagrams; WebSocket clients

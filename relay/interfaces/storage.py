@@ -46,8 +46,8 @@ class IHistory(Interface):
       has been synced. A record with an error was not stored if the error's outcome is ``not_done``, but may have been
       stored if the outcome is ``unknown``.
     - ``done`` is called in the reactor thread, once per batch, in submission order. It may be called synchronously. A
-      memory store always does that. Other stores do it when they reject a batch because they are closed, or because too
-      many rejected batches are already waiting to be reported.
+      memory store always calls it synchronously. Other stores do so only for a batch that they reject, and only if they
+      are closed or too many rejected batches are already waiting to be reported.
     - No method blocks.
     - Retention and expiry are enforced in the background, in small steps, so a read may return publications that
       exceed the limits.
@@ -63,7 +63,8 @@ class IHistory(Interface):
         """Read a page of a channel's history.
 
         A channel that was never used or was evicted has epoch "" and ``last`` 0. To tell the two cases apart, compare
-        the result's ``forgotten`` field with that of an earlier result. It changes when the channel is evicted.
+        the result's ``forgotten`` field with that of an earlier result. That field is a counter that changes when the
+        channel is evicted.
         """
 
     def purge(realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:

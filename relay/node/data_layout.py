@@ -1,4 +1,8 @@
-"""Locates a cluster's files in a node's data directory, and checks that the node will not ignore them."""
+"""Locates a cluster's files in a node's data directory.
+
+It also stops a node from starting without that data by mistake, as it would if its configuration had lost the
+``cluster`` section.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ def is_replicated(config: Config) -> bool:
     """Return whether the node keeps its histories and queues in Raft groups instead of in its own store.
 
     A single-node cluster normally uses the node's own store. However, if the cluster used to have more nodes, or was
-    restored or recovered, its data is already in Raft groups. It then continues to use them.
+    restored or recovered, its data is already in Raft groups. In that case, the node continues to use the Raft groups.
     """
     return config.cluster is not None and (not config.cluster.alone or has_replicated_data(config.data))
 

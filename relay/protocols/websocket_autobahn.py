@@ -24,7 +24,10 @@ from relay.wire.deflate import SharedCompressor
 WINDOW_BITS: Final = 12
 """The compression window size. This value limits a connection's decompressor to 11 KB instead of 40 KB."""
 MEMORY_LEVEL: Final = 5
-"""With context takeover, this limits a connection's compressor to 32 KB instead of 256 KB."""
+"""zlib's memory level. It limits a connection's compressor to 32 KB instead of 256 KB.
+
+This matters with context takeover, in which each connection keeps its own compressor between messages.
+"""
 
 
 class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autobahn has no types

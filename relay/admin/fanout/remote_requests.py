@@ -58,7 +58,7 @@ class RemoteRequest(msgspec.Struct, array_like=True, frozen=True):
     """The body of a forwarded request. Later versions may append fields.
 
     Attributes:
-        may: The caller's permissions. Each action, such as publish, maps to the name patterns that it may use.
+        may: The caller's permissions. Each action, such as publish, maps to the name patterns allowed for it.
         user: The user that the permissions apply to.
         only: For a list operation, the names of the rows to return instead of a page.
     """

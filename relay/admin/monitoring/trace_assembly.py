@@ -1,8 +1,8 @@
 """Assembles the trace of a message from fragments. A fragment holds the steps that one node recorded.
 
-The main fragment comes from the node that accepted the message from the client. That node sends it once the message has
-been answered. Fragments from other nodes are matched to the main fragment by trace ID, or by the message's offset in a
-history or queue.
+The main fragment comes from the node that accepted the message from the client. That node sends the main fragment once
+the message has been answered. Fragments from other nodes are matched to the main fragment by trace ID, or by the
+message's offset in a history or queue.
 
 Each fragment is held briefly while the related fragments arrive. If they do not arrive, the fragment is shown alone,
 provided that it matches the trace's filter by itself.

@@ -21,7 +21,8 @@ def is_cross_origin(request: Request) -> bool:
 def has_fetch_metadata(request: Request) -> bool:
     """Return whether a browser would send fetch metadata headers (``Sec-Fetch-Site``) to the request's host.
 
-    ``is_cross_origin`` relies on those headers. Without them, even a request from a local address may have been made by
-    a foreign web page.
+    Over plain HTTP, browsers send them only to localhost and loopback addresses. For any other host,
+    ``is_cross_origin`` may fail to detect a foreign web page. A local client address then proves nothing, because that
+    page may be open in a browser on this machine.
     """
     return origin.gets_fetch_site(request.get(b"host") or b"")

@@ -52,7 +52,7 @@ PAGE_DEFAULT: Final = 100
 PAGE_MAX: Final = 1000
 STEP_S: Final = 5
 SAMPLES_MAX: Final = 120
-"""Channels and queues have a sample every ``STEP_S`` seconds, for the last ten minutes."""
+"""The number of samples in a channel's or queue's time series: one every ``STEP_S`` seconds, for ten minutes."""
 TEXT_LETTERS_MAX: Final = 1000
 BASE64_PATTERN: Final = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)?$"
 PLACE: Final = r"^$|(^|-)0*[1-9a-f][0-9a-f]*$"

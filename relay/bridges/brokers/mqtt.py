@@ -48,8 +48,8 @@ PERMANENT_ERRORS: Final = (0x81, 0x90, 0x95, 0x99)
 REJECTIONS: Final = (*PERMANENT_ERRORS, 0x82, 0x87)
 """The reason codes with which a broker disconnects a client because of one message.
 
-A protocol error (0x82) or a missing permission (0x87) can be fixed by reconfiguring the broker, so a message that is
-rejected with these codes is retried later.
+They are ``PERMANENT_ERRORS``, a protocol error (0x82) and a missing permission (0x87). The last two can be fixed by
+reconfiguring the broker, so a message that is rejected with either of them is retried later.
 """
 _MISPLACED_WILDCARD: Final = re.compile(r"[^/][+#]|\+[^/]|#.")
 _SHARED_PREFIX: Final = re.compile(r"^\$(share/[^/]+|queue)/")
@@ -186,7 +186,9 @@ class _Connection:
 
 @implementer(IReader)
 class Reader:
-    """Subscribes with QoS 1 in a persistent session. Several nodes take turns in one session; see ``exclusive``.
+    """Subscribes with QoS 1 in a persistent session.
+
+    All nodes share that session, so only one node at a time runs the reader (see ``BrokerType.exclusive``).
 
     A message that does not match the source's topic must come from a former subscription. It is acknowledged and
     skipped.

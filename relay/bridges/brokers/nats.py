@@ -229,8 +229,8 @@ class Writer:
     async def _await_responses(self, requests: list[Deferred[NatsMessage]]) -> None:
         """Wait up to half of ``timeout_s`` for the responses, then check the connection if any are missing.
 
-        A request gets no response at all if its subject has subscribers but no stream. That must not cause the other
-        records to fail.
+        A request gets no response at all if its subject has ordinary subscribers but no JetStream stream stores it. One
+        missing response must therefore not cause the other records to fail.
         """
         over: Deferred[None] = Deferred()
 
@@ -265,7 +265,7 @@ class Writer:
 
 @implementer(IBus)
 class Bus:
-    """A bus on the core NATS subjects ``GROUP-bus.NUMBER``."""
+    """Carries packets between relay nodes over core NATS. Node NUMBER listens on the subject ``GROUP-bus.NUMBER``."""
 
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         self._name = site.shared_name

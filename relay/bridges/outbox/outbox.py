@@ -46,10 +46,10 @@ RELOAD_S: Final = 5.0
 FAILURES_MAX: Final = 3
 """The number of failed deliveries, such as timeouts, after which a batch is split.
 
-This does not apply to a batch that the receiver explicitly rejects, which is split immediately.
+A batch that the receiver explicitly rejects is split immediately, regardless of this limit.
 
-A failing batch is split only if other batches were delivered in the meantime. That suggests that the receiver is
-working, and that one of the batch's events causes the failures.
+A batch that reaches the limit is split only if other batches have been delivered since its first failure. Their success
+suggests that the receiver is working, and that one of the batch's events causes the failures.
 """
 
 

@@ -1,12 +1,17 @@
 """UDP hole punching between two Python clients. Each attempt has its own sockets and keys.
 
-::
+The *caller* is the client that started the conversation, and the *callee* is the other client. An attempt has these
+steps:
 
-    caller     detect NAT ─ offer ─▶                        $direct.plan ─ method ─▶ punch ─ found ─ "?" ─▶
-    callee                           detect NAT ─ offer ─▶                           punch             "!" ─ path open
+1. The caller detects its type of NAT and sends an offer. The callee then does the same.
+2. The caller asks the node which punching method to use (``$direct.plan``), and passes the answer to the callee.
+3. Both clients send probes to each other.
+4. When the probes have found a path, each client sends an encrypted "?" on it, starting with the caller. A client
+   considers the path open once it receives the answer, "!".
 
-The caller is the client that started the conversation, and the callee is the other client. Each sends an offer that
-contains an ephemeral X25519 public key. The keys that protect the probes and the data are derived from the two offers.
+Each offer contains an ephemeral X25519 public key. The keys that protect the probes and the data are derived from the
+two offers.
+
 The offers travel through the node, and only the node vouches for each side's identity, so the clients must trust the
 node.
 
@@ -97,7 +102,7 @@ class PunchSockets:
 
 
 class HolePunchPath:
-    """A ``DirectPath`` that punches a hole through NATs and then runs an encrypted KCP link over it."""
+    """A ``DirectPath`` that punches a hole through NATs and then runs an encrypted KCP (reliable UDP) link over it."""
 
     def __init__(self, runtime: Runtime, signaling: PunchSignaling, owner: PathOwner) -> None:
         self._runtime = runtime

@@ -7,7 +7,7 @@ Each election has at most one leader. All of a node's candidacies share one leas
 A candidate acts as the leader only while it is certain that its lease is valid. It counts the TTL from the moment at
 which it *sent* the last successful renewal, and subtracts an allowance for clock drift. A node that is cut off from the
 cluster therefore steps down before a successor is chosen. Time during which the host was suspended also counts towards
-the TTL, so such a node steps down as soon as it resumes.
+the TTL, so a leader whose lease expired during a suspension steps down as soon as it resumes.
 
 A process can still be paused after it has checked that it leads, and act only after a successor has been chosen. To
 guard against this, each leader has a fencing token that is higher than that of every earlier leader. A protected

@@ -1,8 +1,8 @@
 """Backpressure for state machines that write their entries to disk.
 
-The Raft core delivers committed entries in MsgStorageApply messages. If the state machine has too many disk writes
-pending, these messages are queued. The queue is bounded, because the core stops delivering entries while too many are
-unapplied.
+The Raft core (the consensus algorithm in ``relay.cluster.raft``) delivers committed entries in MsgStorageApply
+messages. If the state machine has too many disk writes pending, these messages are queued. The queue is bounded,
+because the core stops delivering entries while too many are unapplied.
 
     core ── MsgStorageApply ─▶ ``take`` ─▶ applied ─▶ the core releases the next entries
                                  │ too many writes are pending

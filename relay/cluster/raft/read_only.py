@@ -5,8 +5,8 @@ it is still the leader. When a quorum has responded, it answers the request with
 
 The leader numbers the reads from 1 in each term. The ``context`` field of a heartbeat carries the number of the last
 waiting read, and a response to that heartbeat acknowledges all reads up to that number. A read is confirmed once a
-quorum has acknowledged it. The leader uses its own numbers because the identifiers that clients choose might repeat. A
-late response could then be mistaken for the confirmation of a newer read.
+quorum has acknowledged it. The leader does not use the identifiers that clients choose, because two reads might have
+the same identifier. A late response for the older read could then be mistaken for a confirmation of the newer one.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ The leader keeps each follower in one of three states, and changes the state as 
 In the ``probe`` state, the leader sends one append per heartbeat to find the point at which the two logs diverge (Raft
 paper, section 5.3). In the ``replicate`` state, it sends appends without waiting for responses, up to the limits of
 :class:`Inflights` (Raft thesis, section 10.2.1). In the ``snapshot`` state, it waits for a snapshot transfer to finish
-(paper 7).
+(Raft paper, section 7).
 
 Only one field affects Raft's safety: ``match``, the highest index that the follower is known to have. The other fields
 are the leader's estimates.

@@ -103,7 +103,7 @@ class Unstable:
         self.snapshot_in_progress = False
 
     def truncate_and_append(self, entries: tuple[Entry, ...]) -> None:
-        """Append ``entries``, after discarding any existing entries at the same or higher indexes (paper 5.3)."""
+        """Append ``entries``, after discarding any existing entries at the same or higher indexes (Raft paper, 5.3)."""
         first = entries[0].index
         if first == self.offset + len(self.entries):
             self.entries.extend(entries)

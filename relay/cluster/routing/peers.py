@@ -2,12 +2,11 @@
 
 A peer is *usable* while messages can be sent to it. The names in capitals below are record types (see ``codec``).
 
-::
-
-    link up ─▶ ABOUT ─▶ the peer's INTEREST_ACK with BEGIN ─▶ usable ─▶ HAVE, events …: one frame per iteration
-                                                             │ link lost, or nothing received for ``silent_s``
-                                                             ▼
-                                       not usable; its interest is kept for ``forget_s``, so a short outage is cheap
+1. When a link comes up, this node introduces itself with ABOUT.
+2. The peer replies with an INTEREST_ACK that has the flag BEGIN. The peer is now usable.
+3. This node sends its interest changes (HAVE) and its messages, in one frame per reactor iteration.
+4. If the link is lost, or nothing is received for ``silent_s``, the peer is *lost* and no longer usable. The peer's
+   interest is kept for ``forget_s``, so that it need not be sent again in full after a short outage.
 
 A node sends on the link that it dialled. Its interest (the channels, users and procedures that it has) is sent ahead of
 the messages of the same reactor iteration. A peer that receives a message from a new subscriber therefore already knows
@@ -303,7 +302,8 @@ class PeerNodes:
     def info_received(self, peer: PeerNode, about: PeerInfo) -> None:
         """Handle a peer's introduction.
 
-        The reply tells the peer which version of its interest this node already has, so that it can resume from there.
+        The reply names the version of the peer's interest that this node already has. The peer then sends only the
+        changes made after that version.
         """
         if peer.about is None or (about.boot, about.link) != (peer.about.boot, peer.about.link):
             # A new link means that the peer lost this node, even if our own link to it was fine. It has dropped our

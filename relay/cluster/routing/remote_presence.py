@@ -2,7 +2,8 @@
 
 A node sends its member lists and its ``joined`` and ``left`` events in a single ordered stream. The cache can therefore
 hold the latest list with all later events applied to it. A client that starts to watch a channel gets the member list
-from the cache. That list includes the effect of any event that arrived while the client was waiting.
+from the cache. The client may have to wait for the other nodes to send their lists, and the cached list also reflects
+the events that arrive during that wait.
 
 When a node dies, this module generates the ``left`` events for its members. The cache holds at most ``members_max``
 members. Any further members are counted but not stored.

@@ -1,14 +1,14 @@
 """Advances the time in a Raft group's log, and checks that the local replica of the group's data is correct.
 
 **Time.** All replicas must delete the same data, so they decide what has expired by a time that is recorded in the log,
-not by their own clocks. The leader advances that time by appending an ``AdvanceTime`` entry, with a time that the
-clocks of a majority have reached. It does so only when something is due to expire, so that an idle group writes
-nothing.
+not by their own clocks. The leader advances the log's time by appending an ``AdvanceTime`` entry. The entry holds the
+*cluster's time*, which is a time that the clocks of a majority of the voters have already reached. The leader appends
+the entry only when something is due to expire, so that an idle group writes nothing.
 
 **Audits.** When it applies an ``Audit`` entry, every replica computes a digest (hash) of its state. Each voter then
-appends its digest to the log. A replica whose digest differs from that of a majority rejects its file, which is then
-rebuilt from another node (see ``relay.cluster.multiraft.snapshots.rebuild``). The leader starts an audit every
-``AUDIT_S`` seconds if the group's data has changed. Each node also starts an audit when it starts up.
+appends its digest to the log. A replica whose digest differs from that of a majority stops using its database file. The
+file is then rebuilt from another node (see ``relay.cluster.multiraft.snapshots.rebuild``). The leader starts an audit
+every ``AUDIT_S`` seconds if the group's data has changed. Each node also starts an audit when it starts up.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ VERIFY_S: Final = 86_400.0
 AUDITS_KEPT: Final = 8
 """The number of recent audits whose results are remembered, for replicas that are slow to report."""
 CLOCKS_CORRECTED_MS: Final = 120_000
-"""How far the log's time may be ahead of the cluster's time before the leader sets it back.
+"""If the log's time is more than this far ahead of the voters' clocks, the leader sets the log's time back.
 
 Such a difference arises if the clocks of a majority were wrong and have since been corrected.
 """
@@ -41,7 +41,7 @@ NO_TIME: Final = "this node does not know the cluster's time: it has not reached
 
 
 class ReplicaSupervisor:
-    """Supervises the local replica of one slot group. Call ``poll`` once a second."""
+    """Supervises the local replica of one Raft group that stores slots (shards). Call ``poll`` once a second."""
 
     def __init__(
         self,

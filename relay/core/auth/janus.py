@@ -44,7 +44,11 @@ class JanusAuthenticator:
         self._unix_time = unix_time
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
-        """Return the identity of the token's account. Other tokens are left to the next authenticator."""
+        """Return the identity of the token's account.
+
+        The next authenticator is tried if the client is not a Janus client, has no token, or has a token that cannot be
+        decrypted.
+        """
         if peer.dialect != NAME or not hello.token:
             return None
         try:

@@ -82,10 +82,11 @@ class PasswordCheckPool:
     def is_verified(self, stored: StoredHash, password: str, address: str) -> bool:
         """Return True if ``password`` is known to be correct. False means that it has to be checked.
 
-        A remembered password gets an immediate reply, so an attacker could test guesses without waiting for any hash.
-        To prevent this, an address that tries a wrong password for a user gets no more immediate replies for that user
-        until it has passed a full check. An attacker with many addresses gets ``GUESSERS_MAX`` guesses in this way. The
-        password is then forgotten until it has been verified by a full check again.
+        A remembered password gets an immediate reply. An attacker could therefore tell that a guess is wrong from the
+        lack of an immediate reply, without waiting for any hash. To prevent this, an address that tries a wrong
+        password for a user gets no more immediate replies for that user until it has passed a full check. An attacker
+        with many addresses gets ``GUESSERS_MAX`` guesses in this way. The password is then forgotten until it has been
+        verified by a full check again.
         """
         known, network = self._verified.get(stored), _network_of(address)
         if known is None or network in known.guessers:

@@ -7,9 +7,9 @@ A value is written at the end of the reactor iteration if its publisher is waiti
 ``WRITE_S``. Publishing an empty body deletes the last value. A value that is restricted to certain receivers stays in
 memory, because the restriction cannot be stored.
 
-The table also holds the last values of channels with history, so that a lookup by pattern finds them. Those values are
-stored with the history, so the table does not write them to disk. If such a value does not fit in the table, its
-publication still succeeds.
+The table also holds the last values of channels with history, so that a lookup by pattern finds them. The history store
+already persists the last value of such a channel, so the table does not write it to disk. If such a value does not fit
+in the table, its publication still succeeds.
 
 Every change is numbered. A new subscriber starts receiving live publications immediately. It is then sent the stored
 values. Values that changed after it subscribed are skipped, because it has already received them live. Nothing is

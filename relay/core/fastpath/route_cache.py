@@ -132,7 +132,7 @@ class CachedRoute:
 class FastPath:
     """A node's fast path state. The C code reads its slots and calls its methods.
 
-    The methods that appear above the method ``rest`` in this class are called in the middle of routing a frame. They
+    The order of the methods matters. Those defined before ``rest()`` are called in the middle of routing a frame, and
     must not change any state that the C code has already read.
 
     Attributes:

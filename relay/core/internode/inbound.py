@@ -33,9 +33,10 @@ if TYPE_CHECKING:
 ALONE: Final = frozenset(
     (internode.GROUP, internode.PROCEDURE, internode.OPERATE, internode.COMMANDS, internode.DEVICE, internode.OLDER)
 )
-"""The kinds of target for which the receiving node is solely responsible.
+"""The kinds of target that the receiving node handles on its own behalf.
 
-If handling such a target causes further messages, they are treated as coming from this node.
+If handling such a target causes further messages, those messages are treated as coming from this node, not from the
+node that sent the original message.
 """
 CLAIM_MARGIN_S: Final = 0.05
 """The tolerance for deciding whether a device connected to this node after it connected to another node.
@@ -45,7 +46,7 @@ The local connection counts as newer only if it opened more than this many secon
 PUSHES: Final = frozenset((internode.USER, internode.SESSION, internode.ALL))
 """Kinds of target that address sessions directly."""
 PASSED: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
-"""The hop counter of a forwarded message. It maps the current value of ``Target.text`` to the next value.
+"""Maps a forwarded message's hop count, which is stored as words in ``Target.text``, to the next hop count.
 
 A message is forwarded when its receiver has just migrated. The limit of three hops prevents nodes with stale
 directories from forwarding it forever.
@@ -245,7 +246,8 @@ class LocalNode:
     def devices(self) -> Iterator[tuple[str, str, str, str, bool]]:
         """Yield ``(realm, user, device, age, in_use)`` for each session that has a device name.
 
-        ``age`` is the result of ``age_of``, and ``in_use`` is the result of ``_in_use``.
+        ``age`` is a string by which newer sessions sort last (see ``age_of``). ``in_use`` tells whether the session's
+        client is connected or is resuming the session (see ``_in_use``).
         """
         for realm in list(self._hub.realms.values()):
             for (user, device), session in list(realm.devices.items()):

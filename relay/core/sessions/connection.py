@@ -53,9 +53,9 @@ Reading is paused once the hello arrives, so these frames can only come from the
 """
 
 RECEIVED_MAX: Final = 2**63
-"""The highest count of sent frames that a client may report.
+"""The limit on the count of a client's frames, including the frames that the client reports as skipped.
 
-The server sends the count back, so it must be encodable.
+The server sends the count back to the client, so the count must fit in the protocol's integers.
 """
 
 CLIENT_CHARACTERS_MAX: Final = 100

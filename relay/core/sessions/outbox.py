@@ -67,7 +67,11 @@ The sender of such a frame waits for the client to keep up (see ``relay.core.ses
 """
 
 EACH: Final = 0x100
-"""Marks an event from a history. A newer event with the same key replaces it only under the ``latest`` policy."""
+"""Marks an event of a channel that has a history.
+
+While the transport is paused, a droppable frame normally replaces an older one with the same key. A frame with this
+flag does so only if the slow-consumer policy is ``latest``.
+"""
 
 LOOSE_SHIFT: Final = 7
 LOOSE: Final = UNRELIABLE << LOOSE_SHIFT
@@ -334,8 +338,8 @@ class Outbox:
     def _drop(self, newest: _Held) -> None:
         """Drop the oldest droppable frames, and overflow if that does not free enough space.
 
-        One event or push that is larger than the whole queue limit may wait in addition to the other frames. If
-        ``newest`` is such a frame, it does not count towards the limit.
+        ``newest`` may be an event or push that is larger than the whole queue limit. This call does not drop such a
+        frame. One such frame at a time is exempt from the limit.
 
         Frames are dropped until the queue is at most 7/8 full, so that a consistently slow peer causes only occasional
         scans. If too few frames can be dropped to reach that level, the outbox overflows.

@@ -177,7 +177,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
     # --- to the client ----------------------------------------------------------------------------------------------
 
     def _encode_message(self, encoded: EncodedMessage) -> bytes:
-        """Encode a push or event as its sender wrote it, adding the destination user or channel."""
+        """Encode a push or event with its body unchanged, and add the destination user or channel as a property."""
         message, user = encoded.message, self.identity.user
         properties = properties_of(message)
         for_all = message.kind == kinds.EVENT or mapping.TO_ALL.items() <= message.get(kinds.METADATA, {}).items()

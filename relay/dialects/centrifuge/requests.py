@@ -44,7 +44,7 @@ class CommandHandler:
     Attributes:
         asked: Commands that the core has not answered yet, by sequence number.
         channels: Subscriptions, by relay channel name.
-        ready: The dictionary used as ``DialectProtocol.ready``.
+        ready: The channels whose events the core may write directly to the connection (``DialectProtocol.ready``).
         claims: The claims of the connection token.
     """
 

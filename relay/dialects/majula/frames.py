@@ -48,7 +48,10 @@ RESEND: Final = 18
 RAFT_GROUPS: Final = 22
 RAFT: Final = 23
 FLOODED: Final = frozenset((TOPIC_INIT, TOPIC_EXIT, TOPICS, SERVICES, 19, 20, RAFT_GROUPS))
-"""The message types that are flooded to all nodes. Types 19 and 20 belong to Raft; relay only forwards them."""
+"""The message types that are flooded to all nodes.
+
+Types 19 and 20 belong to Majula's Raft implementation. relay forwards them without handling them.
+"""
 
 NodeId = Annotated[str, msgspec.Meta(max_length=NODE_CHARACTERS_MAX)]
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]

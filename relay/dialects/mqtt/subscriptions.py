@@ -77,7 +77,8 @@ def grant_of(found: list[MqttSubscription]) -> DeliveryOptions | None:
 class Subscriptions:
     """A client's subscriptions, keyed by topic filter.
 
-    ``ready`` is used as ``DialectProtocol.ready``, and is cleared together with the cache of delivery options.
+    ``ready`` holds the channels whose events the core may write directly to the connection (see
+    ``DialectProtocol.ready``). It is cleared together with the cache of delivery options.
     """
 
     __slots__ = ("_asked", "_entries", "_exact", "_grants", "_patterns", "_used", "ready")

@@ -74,8 +74,8 @@ class RedisService(LeaderlessStatus, NodeService):
     def _link(self, node: NodeServices) -> RedisTransport:
         """Create the transport to the other nodes.
 
-        With a single Redis server, the transport also receives every publication that is stored in a history. In a
-        Redis Cluster, the node receives those publications from each shard instead.
+        The node must also receive the publications that are stored in Redis histories. With a single Redis server, they
+        arrive through this transport. With Redis Cluster, the node subscribes to them separately on each shard.
         """
         config, stores = self._config, self._stores
         client, history = stores.client, stores.history

@@ -1,4 +1,6 @@
-"""The listening sockets of all workers. Worker 0 creates them while it is privileged, and keeps a copy of each.
+"""The listening sockets of all workers.
+
+Worker 0 creates the sockets before it drops its privileges, and keeps a copy of each.
 
 Each worker has its own socket for a port, opened with SO_REUSEPORT. The kernel chooses among these sockets based on the
 client's address and on how many sockets there are. Worker 0's copy keeps a socket open when its worker dies, which has

@@ -98,7 +98,8 @@ def write(
     """Apply session changes in the current transaction. If the store is full, apply only the deletions.
 
     Args:
-        frames: Maps ``id(frame)`` to the frame's row ID and bytes.
+        frames: The encoded messages that ``batch`` adds. Maps each one's Python ``id()`` to its row ID in
+            ``session_frames`` and its bytes.
     """
     connection = writer.connection
     execute = connection.execute

@@ -1,4 +1,4 @@
-"""Congestion control for KCP: round-trip estimation, the congestion window and pacing.
+"""Congestion control for KCP (reliable streams over UDP): round-trip estimation, the congestion window and pacing.
 
 Several losses within one window of data reduce the congestion window only once (NewReno, RFC 6582).
 

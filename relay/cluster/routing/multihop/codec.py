@@ -10,8 +10,8 @@ A *way* is a virtual link from one node to another, along a fixed path. Each new
     65  ECHO    The response to PROBE: the probe's timestamp, as MessagePack.
     66  PATHS   MessagePack ``[PathAdvertisement…]``: the nodes that the sender reaches in one or two hops.
     67  PASSED  ``boot u64 · way u32 · number u64 · count u8 · nodes, u64 each``, then the forwarded frame. The nodes
-                are the whole path, from origin to destination. With flag 1, no frame follows. The record then reports a
-                gap to the last node in the path, which is the sender of the way that lost frames.
+                are the whole path, from origin to destination. A record with the flag ``BROKEN`` (1) carries no
+                frame. A way's receiver sends such a record back along the reversed path to report missing frames.
 """
 
 from __future__ import annotations

@@ -263,7 +263,7 @@ class QueueProxy:
     # --- cluster changes ----------------------------------------------------------------------------------------------
 
     def lost(self, node: int) -> None:
-        """Handle the loss of ``node``. Its consumers register again with the new leaders."""
+        """Handle the loss of ``node``. The consumers of the queues that it led register with the new leaders."""
         for consumers in self.sessions.values():
             for each in consumers.values():
                 if each.node == node:

@@ -1,16 +1,20 @@
 """Drops messages that a stalled link delivers after a migration has stopped waiting for them.
 
-To keep a session's messages in order, a migration waits for two responses from every node: a marker (see ``incoming``)
-and a reply to the barrier (see ``barrier``). If a node does not respond in time, the migration completes anyway. That
-node's link may then deliver its backlog later. A *fence* is a filter that discards such late messages, which would be
-duplicates or out of order. There are two kinds:
+To keep a session's messages in order, a migration waits for two responses from every node:
+
+- A *marker*, which separates the node's messages for the session's old node from those for its new node (see
+  ``incoming``).
+- A confirmation that the node has processed everything that the session sent from its old node (see ``barrier``).
+
+If a node does not respond in time, the migration completes anyway. That node's link may then deliver its backlog later.
+A *fence* is a filter that discards such late messages, which would be duplicates or out of order. There are two kinds:
 
 - A fence for messages *to* the session. If a node sent no marker, the session's old node may already have delivered
   that node's backlog. The new node therefore sends a request to the stalled node. Until the reply arrives, the session
   receives nothing from the stalled node. The reply arrives after the backlog, because it uses the same link.
 - A fence for messages *from* the session. Messages that the session sent from its old node may still be in transit. The
-  new node therefore sends an *announcement* to all nodes, which says that it now has the session. From then on, they
-  drop the session's messages if these arrive from any other node.
+  new node therefore sends an *announcement* to all nodes, which says that it now has the session. From then on, every
+  node drops any message of the session that does not come from the new node.
 
 Once a session has been announced, it is announced again after each later migration. The announcements are numbered, so
 that a delayed announcement cannot replace a newer one.
@@ -116,8 +120,8 @@ class MigrationFences:
     def linked(self, node: int) -> None:
         """Handle a link to ``node`` that has just become usable.
 
-        The recent announcements are sent to the node again. It is also sent the request whose reply lets fenced
-        sessions receive its messages.
+        The recent announcements are sent to ``node`` again. If any session is fenced off from ``node``, a request is
+        sent too. The reply to that request lifts the fence.
         """
         for session in self.numbers:
             if session.id in self.owners:

@@ -1,9 +1,9 @@
 """The receiving side of a session migration.
 
 The new node requests the session, recreates its subscriptions and registrations, and starts buffering its messages.
-Once the cluster knows about those subscriptions and registrations, the new node asks every node for a marker. Each node
-sends its marker to both the old node and the new node. The old node buffers the messages that precede the marker, and
-the new node buffers those that follow it.
+Once the cluster knows about those subscriptions and registrations, the new node asks every node for a *marker*. A
+marker is a notification that a node inserts into its stream of messages, and sends to both the old node and the new
+node. The old node buffers the messages that precede the marker, and the new node buffers those that follow it.
 
 Finally, the new node combines the old node's buffer with its own, and the session is ready to be resumed.
 """
@@ -370,8 +370,8 @@ def _deduplication_key(message: Message) -> tuple[object, ...] | None:
     """Return a key for detecting a duplicate of ``message``.
 
     Duplicates are possible only if both the old and the new node could have buffered the message. Markers prevent this
-    for messages from other nodes, but not for messages that each node generates itself. Those are the events from a
-    shared history, and the ``occupied`` and ``vacated`` notifications.
+    for messages from other nodes, but not for messages that each node generates itself. Each node generates the events
+    from a shared history, and the ``occupied`` and ``vacated`` notifications.
     """
     if message.kind == kinds.EVENT and message.get(kinds.OFFSET) is not None:
         return message.name, message.get(kinds.EPOCH), message.get(kinds.OFFSET)

@@ -1,8 +1,9 @@
 """The sending side of a session migration.
 
 The old node finishes the client's outstanding requests and sends the session's initial state. It then waits for a
-marker from every node. Each node sends its marker to both the old node and the new node. The old node buffers the
-messages that precede the marker, and the new node buffers those that follow it.
+*marker* from every node. A marker is a notification that a node inserts into its stream of messages, and sends to both
+the old node and the new node. The old node buffers the messages that precede the marker, and the new node buffers those
+that follow it.
 
 Once all markers have arrived, the old node sends the final state and the resume buffer. It then forwards replies and
 cancellations until the session's in-flight calls have finished.
@@ -135,8 +136,10 @@ class OutgoingMigration:
     def marked(self, node: int, text: str) -> None:
         """Record the marker from ``node``. From now on, the new node buffers the messages that ``node`` sends.
 
-        If ``node`` is the new node itself, ``text`` lists the nodes that it is linked to. An empty ``text`` from the
-        new node instead confirms that the session has arrived there.
+        ``text`` matters only in a marker from the new node:
+
+        - If it is not empty, it lists the nodes that the new node is linked to.
+        - If it is empty and the session has left this node, the marker confirms that the session has arrived.
         """
         if text:
             self._linked = text

@@ -37,7 +37,7 @@ def wakes(migrations: MigrationManager, session: Session) -> None:
 
 
 def leaves(migrations: MigrationManager, session: Session) -> None:
-    """Remove a departing session from all tables except those of its in-flight calls."""
+    """Remove a departing session from this node's tables. Its in-flight calls remain, so that they can finish."""
     router, realm = migrations.router, session.realm
     awake, session.asleep = not session.asleep, True
     for name, each in list(session.subscriptions.items()):

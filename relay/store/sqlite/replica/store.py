@@ -1,18 +1,19 @@
 """The SQLite replica of a Raft group's histories and queues, kept on each node of a cluster.
 
-::
+``apply`` passes each entry that Raft has committed to the writer thread. The writer stores a batch of entries in one
+SQLite transaction, together with the log index of the batch's last entry. The results are reported in log order.
 
-    committed entry ─▶ apply ─▶ writer: a batch per transaction, with its last index ─▶ ``done``, in order
-    export (in another thread) ─▶ chunks ─▶ another node: receive, restore ─▶ its file is replaced
+To copy a replica to another node, ``export`` reads the file in chunks, in a separate thread. The other node stores the
+chunks with ``receive``, and replaces its own file with ``restore``.
 
-The Raft log already makes every entry durable, so a commit is reported without waiting for a sync. After a power
-failure, the file may lack the latest entries, which are then applied again from the log. The file is synced before the
-log is compacted.
+The Raft log already makes every entry durable, so SQLite transactions are not synced to disk before their results are
+reported. After a power failure, the file may lack the latest entries, which are then applied again from the log. The
+file is synced before the log is compacted.
 
-Because the log is durable, most publications do not even have to wait for a commit. If the writer thread is idle, they
-are given their offsets in memory and reported at once (see ``ReplicaWriter.buffer``). These *buffered* entries are
-written by the next transaction. Any other write starts that transaction, and so does any read. A read therefore sees
-every entry that has been reported.
+Because the log is durable, most publications do not even have to wait for a SQLite transaction. If the writer thread is
+idle, they are given their offsets in memory and reported at once (see ``ReplicaWriter.buffer``). These *buffered*
+entries are written by the next transaction. Any read starts that transaction, and so does any write that cannot be
+buffered. A read therefore sees every entry that has been reported.
 
 Once damage is found, by a query or by the periodic verification, all reads and writes fail until ``restore`` has
 replaced the file with a copy from another node.
@@ -52,7 +53,7 @@ from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.replace import remove
 
 DAMAGED_SUFFIX: Final = ".damaged"
-"""A file that cannot be opened is kept under this name until a copy has arrived from another node."""
+"""The suffix added to the name of a file that cannot be opened. The file is kept until another node sends a copy."""
 REBUILDING: Final = "this node's copy of the data is damaged and is being rebuilt; try again, or use another node"
 NAMES_MAX: Final = 10_000_000
 """The maximum number of channels, and also of queues, in one Raft group.
@@ -60,7 +61,7 @@ NAMES_MAX: Final = 10_000_000
 It is a constant rather than a setting, because all nodes must enforce the same limit.
 """
 VIEWS: Final = 4
-"""The configured page cache size and limit on pending writes are divided by this number to get a replica's share."""
+"""Each replica gets 1/``VIEWS`` of the configured page cache, and the same share of the limit on pending writes."""
 IDLE_MAX: Final = 1000
 """Maximum number of idle channels returned by one query."""
 BUFFERED_BYTES_MAX: Final = 1 << 20
@@ -180,7 +181,7 @@ class SqliteReplica(SqliteStore):
             super().open()
 
     def _load(self, connection: sqlite3.Connection) -> None:
-        """Load nothing, because the file may lag behind the Raft log."""
+        """Skip loading last values and sessions into memory, because the file may lag behind the Raft log."""
 
     @property
     def writer(self) -> ReplicaWriter:
@@ -543,8 +544,8 @@ class SqliteReplica(SqliteStore):
     def restore(self, chunks: Iterable[bytes], applied: int) -> tuple[int, bool]:
         """Replace the file's contents with the snapshot in ``chunks``, if necessary.
 
-        ``applied`` is the index of the last entry that was passed to this replica. The file is left alone if it is
-        undamaged and that entry is at least as new as the snapshot.
+        ``applied`` is the index of the last entry that was passed to this replica. The file is left alone if
+        ``applied`` is higher than the snapshot's index, or if the two are equal and the file is undamaged.
 
         A snapshot may be only a marker, which refers to data that is already on this node (see ``snapshots``). If that
         data is missing, the file is treated as damaged. If ``start`` has not been called yet, the file is replaced
