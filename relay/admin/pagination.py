@@ -1,7 +1,8 @@
 """Cursor-based pagination of large in-memory collections, without blocking the reactor.
 
-Even a scan of 100,000 names is cheap. Once the page is full, most names sort after its last row, so a single comparison
-rejects each of them. Only the remaining names are checked against the search text and the caller's permissions.
+Even a scan of 100,000 names is cheap. The scan keeps a provisional page of the first matches in sort order. Once that
+page is full, most further names sort after its last row, so a single comparison rejects each of them. Only the
+remaining names are checked against the search text and the caller's permissions.
 """
 
 from __future__ import annotations

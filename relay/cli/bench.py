@@ -29,7 +29,7 @@ ENGINE = "engine"
 CLUSTER_SHARE = 0.4
 """The duration of each measurement of ``relay bench cluster``, as a fraction of ``--seconds``.
 
-Each round consists of ten measurements.
+That benchmark repeats a set of ten measurements ``--rounds`` times.
 """
 FIGURES = ("history", "recovery", "queues", "api", "proxy", "rooms", "turn", "tunnel", "files", "cluster", "dialects")
 """The workloads that are measured in this process instead of by a load generator.

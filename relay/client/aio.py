@@ -31,7 +31,7 @@ __all__ = ["Client", "ClientOptions", "connect"]
 log = logging.getLogger("relay.client")
 
 COALESCE_S: Final = 0.001
-"""How long after a send further writes are combined."""
+"""Writes that follow a send within this many seconds are combined into as few packets as possible."""
 _TCP_CORK: Final[int | None] = getattr(socket, "TCP_CORK", None)  # Only Linux has it.
 
 
@@ -60,9 +60,12 @@ class _FutureWaiter(asyncio.Future[Any]):
 class _Output:
     """Adapts an asyncio transport to ``relay.client.runtime.Transport``, and coalesces bursts of writes.
 
-    Sending a packet costs more than the rest of a message. For writes that follow a send within ``COALESCE_S``, the
-    socket is therefore corked until the next iteration of the event loop. The data must wait in the kernel and not in a
-    buffer of ours, because the application may block or stop the loop; the kernel then sends it after about 200 ms.
+    Sending a packet costs more than all other work on a message. If a write follows a send within ``COALESCE_S``, the
+    socket is therefore *corked*: the kernel collects the data instead of sending it. The socket is uncorked in the next
+    iteration of the event loop.
+
+    The data waits in the kernel, and not in this process, because the application may block or stop the loop. In that
+    case, the kernel still sends the data after about 200 ms.
 
     Args:
         call_soon: Schedules a function for the next iteration of the event loop.

@@ -4,8 +4,8 @@ An event is handled when its callback returns, or when the awaitable that the ca
 for`` loop, it is handled when the loop requests the next event. An event read with ``anext`` is handled immediately.
 
 ``Client.position`` is rarely called, so the client does not track each event as it is handled. Instead, it inspects the
-subscriptions' buffers when the position is requested. If the application discards a buffer, the events in it no longer
-count as unhandled.
+subscriptions' buffers when the position is requested. A subscription that has ended is inspected only until it is
+garbage-collected. After that, its buffered events no longer count as unhandled.
 """
 
 from __future__ import annotations

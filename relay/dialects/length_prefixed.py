@@ -1,4 +1,4 @@
-"""Base class for protocols with length-prefixed frames: due, Teleport, Cable, Fabrica and Majula.
+"""Base class for the third-party protocols with length-prefixed frames: due, Teleport, Cable, Fabrica and Majula.
 
     bytes ─▶ size_of ─▶ one frame ─▶ take ─▶ Messages
 
@@ -100,7 +100,10 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
         return min(by_ratio, self.frame_bytes_max)
 
     def ask(self, note: Note) -> int:
-        """Record a pending request, and return the ``seq`` to use for it. ``answered`` later returns ``note``."""
+        """Record a pending request, and return the sequence number (``seq``) to use for it.
+
+        ``note`` is stored with the request. The method ``answered`` returns ``note`` when the response arrives.
+        """
         self._seq += 1
         self.asked[self._seq] = note
         return self._seq
@@ -113,7 +116,7 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
         return self.asked.get(answer.seq) if answer.flags & kinds.MORE else self.asked.pop(answer.seq, None)
 
     def refuse(self, pull: Message, error: RelayError) -> None:
-        """Fail a call on the client's behalf."""
+        """Reject ``pull``, a call to this client, by sending the core an error as if the client had replied."""
         fields: Fields = {kinds.ERROR_CODE: number_of(error), kinds.OUTCOME: "not_done"}
         self.turns.tell(Message(kinds.ERROR, "", str(error).encode(), kinds.TEXT, 0, pull.seq, fields))
 

@@ -10,9 +10,9 @@ Content-Length combined with chunked encoding, and invalid numbers. This module 
 - The target ``*`` is only for OPTIONS, ``host:port`` is only for CONNECT, and fragments are not allowed.
 - Trailing whitespace is stripped from header values.
 
-Each head is parsed with a new parser, which costs 0.8 us to create and is never given a body. This is because llhttp
-considers a request with an ``Upgrade`` header to be complete even if it has a body, and would parse the body as the
-next request. Withholding the body also means that trailers cannot be mistaken for headers.
+llhttp is never given a request's body. It considers a request with an ``Upgrade`` header to be complete after the head,
+and would parse the body as the next request. Withholding the body also means that trailers cannot be mistaken for
+headers. Each head is parsed with a new parser, which costs 0.8 us to create.
 """
 
 from __future__ import annotations

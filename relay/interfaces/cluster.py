@@ -155,7 +155,9 @@ class IRemoteNodes(Interface):
         """
 
     def moved(session: str, here: bool) -> None:
-        """Record that a session has migrated to this node, if ``here`` is true, or that it has left again.
+        """Record whether this node hosts a session that started on another node.
+
+        ``here`` is true when the session migrates to this node, and false when the session leaves this node or ends.
 
         A session is normally located by its ID, which names the node on which it started. A session that has migrated
         has to be tracked explicitly.
@@ -250,7 +252,10 @@ class ILocalNode(Interface):
         """
 
     def fenced() -> bool:
-        """Return whether this node is discarding messages that arrive too late after a session migration.
+        """Return whether this node is filtering out late messages to or from a session that has migrated.
+
+        A stalled link may deliver such messages after the migration has finished. They would be duplicates or out of
+        order.
 
         The C fast path (``lane``) cannot filter those messages, so it must not be used while this is true.
         """

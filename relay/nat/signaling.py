@@ -11,6 +11,8 @@
     $direct.end {call}, or its session ends ─▶ push $direct.end ──▶ the call ends
 
 In the diagram, ``CALL`` stands for the call ID. That ID is the only part of a forwarded body that the node reads.
+"Descriptions and candidates" are the connection parameters and network addresses that the two clients exchange in order
+to connect directly.
 
 Each participant is represented by a ``CallLeg`` on the node that hosts its session. If the participants are on
 different nodes or workers, each step is forwarded as an internode request with the target ``DIRECT``. A call reveals
@@ -283,7 +285,11 @@ class SignalingService:
     # --- other nodes ----------------------------------------------------------------------------------------------
 
     def _nodes(self, realm: str, target: Target) -> list[int]:
-        """Return the remote nodes that host ``target``, each as a bitmask that contains only that node."""
+        """Return the remote nodes that host ``target``.
+
+        The routing layer assigns each node one bit of a bitmask, so each node is returned as an integer with that bit
+        set.
+        """
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None or not remote_nodes.knows(internode.CALLS):
             return []

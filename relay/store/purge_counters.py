@@ -14,8 +14,8 @@ from typing import Final
 SLOTS: Final = 1024
 """The number of purge counters.
 
-Deleting a channel forces the clients of all empty channels that share its counter to resynchronize. With this many
-counters, that rarely happens.
+When a channel is deleted, every empty channel that shares its counter also appears to have been deleted. The clients of
+those channels then resynchronize needlessly. With this many counters, that rarely happens.
 """
 
 

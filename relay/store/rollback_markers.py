@@ -3,7 +3,8 @@
 The data contains a random ID, called its *lineage*, and a counter that only increases, called its *moment*. A marker
 file next to the data, ``NAME.mark-N``, records the latest values of both. The marker also records its own inode number,
 so that a copied marker can be recognized. At each start-up, the node creates a marker with a new name and deletes the
-others. Restoring an old marker therefore cannot overwrite the current one.
+others. If a backup that contains an old marker is copied into the directory, the current marker is therefore not
+overwritten.
 
 A marker is written after the data that it describes, so it is never ahead of the data. It is synced only when it is
 created, so it may be behind the data after a power failure.
@@ -54,8 +55,9 @@ class FileGeneration:
 class RollbackMarker:
     """The contents of a marker file.
 
-    ``place`` holds the data file's ID and change counter. ``copied`` is a value of that counter whose changes are known
-    to be in the main data file, and not only in its write-ahead log.
+    ``place`` holds the data file's random ID (``lineage``) and change counter (``moment``). ``copied`` is also a value
+    of that counter. All changes up to ``copied`` are known to be in the main data file, and not only in its write-ahead
+    log.
     """
 
     place: FileGeneration
@@ -77,8 +79,8 @@ class RollbackMarkers:
     def doubt(self, place: FileGeneration | None) -> str:
         """Return the reason to suspect that the data file was replaced, or "" if there is none.
 
-        ``place`` is the generation found in the file. The reason is a clause for use in a log message, such as "it is a
-        backup".
+        ``place`` holds the ID and counter that were found in the data file. The reason is a clause for use in a log
+        message, such as "it is a backup".
         """
         marks = [mark for _, mark in self.read()]
         if place is not None and not place.lineage:

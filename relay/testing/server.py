@@ -40,8 +40,9 @@ class RelayServer:
 
     Args:
         settings: Settings in the structure of the configuration file. They override the settings in ``config``.
-        config: The application's configuration file. Its listeners, data directory and log file are replaced. The key
-            of its first ``auth.jwt`` entry is replaced too, unless it is a secret that is written directly in the file.
+        config: The application's configuration file. Its listeners, data directory and log file are replaced. If the
+            first ``auth.jwt`` entry has a secret in plain text, that secret is kept. Otherwise the entry's key is
+            replaced with a random secret, so that tests can sign tokens.
         env: Extra environment variables for the node, such as secrets that the file refers to.
         start_timeout_s: How long to wait until the node is ready.
 

@@ -4,7 +4,9 @@ See ``docs/integrations/grpc.md``, "Sessions". Every frame in ``docs/reference/p
 Protocol Buffers message. The Protocol Buffers field numbers are derived from the numbers of relay's flags and fields,
 so they never change::
 
-    1 kind · 2 seq · 3 name · 4 body (JSON) · 5 text · 6 data · 7 codec     16 + bit: flags     100 + id: fields
+    1 to 7     kind, seq, name, body (JSON), text, data and codec, in that order
+    16 + n     the flag with bit number n
+    100 + n    the frame field with ID n
 """
 
 from __future__ import annotations

@@ -117,7 +117,8 @@ class Target(msgspec.Struct, array_like=True, frozen=True):
     def for_repeated_claim(cls, user: str, device: str | None) -> Target:
         """Build a DEVICE target that repeats an earlier claim.
 
-        It is sent in response to a message from the receiving node, which therefore knows that the claim is recent.
+        The claim is repeated when another node reports its own claim or session for the same device. The receiver
+        treats a repeated claim as having just been sent, even if the link has recently stalled.
         """
         return cls(DEVICE, user, device, move="repeated")
 

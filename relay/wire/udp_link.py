@@ -5,9 +5,11 @@ Client and server both use it, and it does no I/O. See ``docs/integrations/udp.m
     number u32 | ack u32 | acks u64 | kind u8 | place u32 | frame
 
     send ──▶ waiting ──(window)──▶ transmit ──▶ in flight ── acknowledged ──▶ done
-                                      ▲             │ lost: three later ones acknowledged, or time-out
+                                      ▲             │ lost: three later packets acknowledged, or timeout
                                       └─────────────┘
-    receive ─▶ reliable: in order, once each · unreliable: on arrival · latest: only the newest of its stream
+    receive ─┬─▶ reliable frames: delivered in order, once each
+             ├─▶ unreliable frames: delivered on arrival
+             └─▶ ``latest`` frames: delivered unless a newer frame of the same stream has arrived
 
 ``number`` is the packet number, and ``ack`` and ``acks`` acknowledge the peer's packets. For a reliable frame,
 ``place`` is its sequence number. A ``latest`` frame, such as an update of a player's position, is unreliable and
@@ -60,7 +62,7 @@ ACK_EVERY: Final = 2
 ACK_BITS_USED: Final = 32
 """An acknowledgement is sent after at most this many packets.
 
-This is half the size of the acknowledgement bitmap. The other half leaves space for packets that arrive out of order.
+That many packets fill half of the acknowledgement bitmap. The other half is for packets that arrive out of order.
 """
 EARLY_BYTES_MAX: Final = 262_144
 """The limit on bytes buffered out of order. Further packets are not acknowledged, so the peer resends them."""

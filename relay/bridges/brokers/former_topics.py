@@ -1,7 +1,8 @@
 """Remembers the topics from which each source used to read, so that the old subscriptions can be removed.
 
-An MQTT broker stores a source's subscriptions, and RabbitMQ stores its bindings, even after the source's configuration
-has changed. Neither protocol offers a way to list them, so relay keeps its own record.
+A source forwards messages from an external broker into relay. An MQTT broker stores a source's subscriptions, and
+RabbitMQ stores its bindings, even after the source's configuration has changed. Neither protocol offers a way to list
+them, so relay keeps its own record.
 """
 
 from __future__ import annotations

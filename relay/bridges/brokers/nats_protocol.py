@@ -5,11 +5,16 @@ cost more CPU time per message than this implementation does.
 
 ::
 
-    server   INFO {json} · MSG subject sid [reply] size · HMSG subject sid [reply] head size · PING · PONG · -ERR 'text'
-    client   CONNECT {json} · PUB subject [reply] size · HPUB subject [reply] head size · SUB subject [group] sid · PING
+    from the server                            from the client
+    INFO {json}                                CONNECT {json}
+    MSG subject sid [reply] size               PUB subject [reply] size
+    HMSG subject sid [reply] head size         HPUB subject [reply] head size
+    PING                                       SUB subject [group] sid
+    PONG                                       PING
+    -ERR 'text'
 
-Each line ends with CRLF. A line that has a ``size`` is followed by a payload of that many bytes, and another CRLF. The
-first ``head`` bytes of a payload are ``NATS/1.0 [status]`` followed by HTTP-style headers.
+``sid`` is a subscription ID. Each line ends with CRLF. A line that has a ``size`` is followed by a payload of that many
+bytes, and another CRLF. The first ``head`` bytes of a payload are ``NATS/1.0 [status]`` followed by HTTP-style headers.
 """
 
 from __future__ import annotations

@@ -33,8 +33,8 @@ other versions. A dialler whose version is refused therefore retries with versio
 encrypted. Otherwise the session keys derive from both the key exchange and the secret. The exchange provides forward
 secrecy, and the secret provides authentication. ``docs/internals/cluster.md`` describes the derivation.
 
-A node shuts down when it is refused with code 4. If a secret is configured, the node ignores such a refusal unless the
-refusal carries a valid proof.
+**Proofs.** A node shuts down when it is refused with code 4, so that refusal must not be forgeable. If a secret is
+configured, the node ignores the refusal unless it carries a valid proof.
 
 An attacker who obtained a proof could use it to test guesses of the secret. The acceptor therefore sends its own proof
 only after it has verified the dialler's proof.
@@ -82,6 +82,7 @@ class Hello(msgspec.Struct, array_like=True, tag=1, frozen=True):
     """The first handshake message, which identifies the sender.
 
     Attributes:
+        incarnation: Identifies the sender's data directory.
         boot: A number that changes with each restart of the process.
         address: The address at which the sender can be dialled.
         founders: The IDs of the voting nodes that bootstrapped the cluster. It is empty until the cluster has been

@@ -1,8 +1,8 @@
 """Manages non-voting members, which join a running cluster by themselves and are removed when they leave.
 
 In this module, a "member" is such a node. The nodes that are listed in the cluster's configuration are "configured
-nodes", or hubs. Raft group 1 replicates the key-value store, and the "slots" are the storage shards, each of which is
-another Raft group.
+nodes", or hubs. Raft group 1 replicates the key-value store, and further Raft groups replicate the storage shards,
+which are called "slots".
 
 ::
 

@@ -95,8 +95,8 @@ class RaftGroup:
     def log_allowance_bytes(self) -> int:
         """The amount of log, in bytes, that this group retains so that lagging members can catch up.
 
-        It is twice the amount by which the log grows between snapshots, or 0 if the state machine is not stored in a
-        file.
+        For a group whose state machine is stored in a file, the allowance is twice the amount by which the log may grow
+        between snapshots. Other groups have an allowance of 0.
         """
         return 2 * self._snapshots.taking.interval_bytes()
 

@@ -2,8 +2,8 @@
 
 Each flush sends a node up to three high-priority frames. The first contains votes and acknowledgements, the second
 heartbeats, and the third heartbeat responses. These frames overtake any appends and snapshots that are still waiting to
-be sent. Appends are packed into as few frames as ``frame_bytes_max`` allows. The Raft core requires only that appends
-stay in order relative to each other, and they do.
+be sent. Appends are packed into as few frames as ``frame_bytes_max`` allows. The overtaking is safe, because the Raft
+core requires only that appends stay in order relative to each other.
 """
 
 from __future__ import annotations

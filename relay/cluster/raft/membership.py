@@ -89,7 +89,9 @@ def switch_to(r: RaftState, configuration: Configuration, progress: Members) -> 
 def applied_to(r: RaftState, index: int, size: int) -> None:
     """Record that the entries up to ``index`` have been applied.
 
-    If this node leads a joint configuration that has ``auto_leave`` set, it then proposes to end joint consensus.
+    During a membership change, the group may be in a joint configuration, in which both the old and the new voters must
+    agree. If that configuration has ``auto_leave`` set and this node is the leader, it proposes to switch to the new
+    voters alone.
     """
     log = r.log
     log.applied_to(max(index, log.applied), size)
@@ -117,7 +119,10 @@ def applied_snapshot(r: RaftState, snapshot: Snapshot) -> None:
 
 
 def restore_snapshot(r: RaftState, snapshot: Snapshot) -> bool:
-    """Replace the log and configuration with a snapshot (paper 7). Return False if it is unneeded or unusable."""
+    """Replace the log and configuration with a snapshot (Raft paper, section 7).
+
+    Return False if the snapshot is unneeded or unusable.
+    """
     index, term = snapshot.index, snapshot.term
     if index <= r.log.committed:
         return False

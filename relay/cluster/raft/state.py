@@ -140,7 +140,7 @@ class RaftState:
         return configuration.conf_state()
 
     def quorum_match(self) -> int:
-        """Return the highest index that a quorum is known to have (paper 5.3).
+        """Return the highest index that a quorum is known to have (Raft paper, section 5.3).
 
         A joint configuration needs a majority of both the old and the new voters.
         """

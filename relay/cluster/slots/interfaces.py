@@ -45,7 +45,7 @@ class ReplicaLastValueStore(Protocol):
     """The replicated last values (retained messages) of one group."""
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Accept the values that this node considers expired, and do nothing with them.
+        """Ignore ``batch``, which is a request to delete the values that this node considers expired.
 
         A replica deletes expired values according to the time recorded in its Raft log, not this node's clock.
         """
@@ -152,7 +152,7 @@ class ReplicaStore(Protocol):
         """Start the store's threads."""
 
     def queue_bytes(self, realm: str, queue: str) -> int:
-        """Return the size of a queue in bytes. The result is 0 unless the queue has received a message recently."""
+        """Return the cached size of a recently used queue in bytes, or 0 if the size is not cached."""
 
     def apply(self, index: int, data: bytes, done: Callable[[AppliedEntry], object]) -> None:
         """Apply a log entry. ``done`` is called in log order."""

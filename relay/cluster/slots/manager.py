@@ -8,9 +8,10 @@ to start writes the map to the key ``relay.slots`` in the replicated key-value s
 Once a node has the map, it prepares each group's log, opens its store and adds it to ``MultiRaft``. It then
 serves requests, unless the cluster must first finish an import (see ``import_plan``).
 
-A name's slot is ``crc32(realm, 0, name) & 255``. Names map to slots rather than directly to groups, so that a slot can
-be moved to another group. The voters listed in the map are the initial members of every group. After that, each group
-copies the membership changes of group 1, the group of the key-value store (see ``membership``).
+A name's slot is the lowest byte of a CRC-32, computed over the realm, a NUL byte and the name. Names map to slots
+rather than directly to groups, so that a slot can be moved to another group. The voters listed in the map are the
+initial members of every group. After that, each group copies the membership changes of group 1, the group of the
+key-value store (see ``membership``).
 """
 
 from __future__ import annotations

@@ -65,7 +65,10 @@ class MemoryNode:
         self.history = LeaderHostedHistory(leaders, exchange, work, wheel, clock.seconds)
         self.leader: MemoryLeader | None = None
         self._lost: dict[int, tuple[int, float]] = {}
-        """For each lost node, the ID of its process run, and the time from which it may have missed publications."""
+        """For each lost node, its boot ID and the time from which it may have missed publications.
+
+        The boot ID changes whenever that node restarts.
+        """
         work.register("stored", list[Told], self._stored)
         work.register("missed", list[int], self._missed)
         work.register("settle", None, lambda node, _, answer: answer(None, None))

@@ -12,9 +12,10 @@ command only if its number is the next one in the sequence (see ``relay.interfac
 therefore be retried safely, and the failure of a leader only delays clients.
 
 If one command is lost, the group skips all later commands in the sequence. When this node learns of a loss, it
-therefore holds back new commands. It proposes the lost command and all later ones again, without waiting for the
-outcome of those that are still in flight. If it waited for them instead, a node that sends continuously would always
-have a command in flight that is going to be skipped, and would never recover.
+therefore holds back new commands. The node then proposes the lost command and all later commands again, even those that
+are still in flight. Suppose instead that the node kept sending, and retried each command only after the group had
+skipped it. Every retry would arrive after newer commands, which the group would skip in turn. Under continuous load,
+the node would never recover.
 
 A command that fails without a response may still be executed, so its ``outcome`` is ``unknown``.
 """
@@ -113,7 +114,10 @@ class OrderedProposer:
         return True
 
     def restored(self) -> None:
-        """Fail all pending commands, because a snapshot may have skipped their entries."""
+        """Fail all pending commands after this node has restored a snapshot.
+
+        The snapshot may already include the commands, in which case this node will never see them being applied.
+        """
         self._give_up("this node was far behind the others", unknown=True)
 
     def abandon(self, why: str) -> None:

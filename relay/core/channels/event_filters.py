@@ -1,5 +1,7 @@
 """Selects the receivers of an event when some subscriptions filter, throttle or postpone events.
 
+A subscription can have these states and options:
+
     plain           receives every event
     recovering      receives none yet; its ``Recovery`` buffers them until the missed events are sent
     behind          receives only events after an offset, because recovery already sent the earlier ones
@@ -7,11 +9,11 @@
     skip_own        receives events that the session did not publish itself
     max_rate        receives at most this many events per second
 
-The table lists the states and options that a subscription can have. A subscription that is not plain is called
-*selective*. ``Realm.selective`` counts these subscriptions, and no filtering is done while it is zero.
+A subscription that is not plain is called *selective*. ``Realm.selective`` counts these subscriptions, and no filtering
+is done while it is zero.
 
-With the ``latest`` option, events that exceed ``max_rate`` are delayed rather than dropped. A delayed event is replaced
-by a newer event with the same conflation key.
+With the ``latest`` option, events that exceed ``max_rate`` are delayed rather than dropped. A newer event replaces a
+delayed event if both have the same conflation key, which marks them as updates of the same value.
 """
 
 from __future__ import annotations

@@ -17,6 +17,6 @@ Python makes the routing decisions and caches them; the C code applies them to e
     batch.c          batches outgoing frames by receiver
     resume.c         buffers sent frames for session resumption
     fanout.c         the delivery loop of ``Hub.deliver``
-    module.c         module setup; finds the slot offsets of the core's classes
-    lane.h           lists those slots, and the rules that all the C files follow
+    module.c         module setup; finds the memory offsets of the ``__slots__`` attributes of the core's classes
+    lane.h           lists those attributes, and the rules that all the C files follow
 """

@@ -55,7 +55,10 @@ def locate(
 
 
 def link_route(session: Session, route: CachedRoute, user: str) -> LinkRoute | None:
-    """Return the route to the other nodes that must get a publication, or a push to ``user``, if there are any."""
+    """Return the route for forwarding a message to other nodes, or None if no other node needs the message.
+
+    A push goes to the nodes on which ``user`` has sessions. A publication goes to the nodes that have subscribers.
+    """
     remote_nodes = session.hub.remote_nodes
     assert remote_nodes is not None
     if route.action == "push":

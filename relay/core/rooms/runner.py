@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 AGAIN_S: Final = 0.01
 """The delay before a snapshot is sent a second time.
 
-It is long enough for the copy to travel in a separate datagram, but much shorter than the time between snapshots.
+A room can send each snapshot of its state twice, in case an unreliable transport loses one copy. The delay is long
+enough for the second copy to travel in a separate datagram, but much shorter than the time between snapshots.
 """
 BAD_INPUT: Final = "$bad_input"
 """The event that tells a client why its input was rejected."""
@@ -306,7 +307,10 @@ class RoomRunner:
 
 
 def repeat(runner: RoomRunner, snapshots: list[tuple[str, Message]]) -> None:
-    """Send the second copy of each snapshot. Gateways forward it only over unreliable transports."""
+    """Send the second copy of each snapshot.
+
+    The node to which a client is connected forwards that copy only if the client's transport is unreliable.
+    """
     for session, message in snapshots:
         if session in runner.occupants:
             copy = msgspec.structs.replace(message, name=messages.AGAIN)

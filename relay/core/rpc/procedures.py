@@ -39,7 +39,10 @@ TAKEN_OVER: Final = "wamp.registration.taken_over"
 TARGETS: Final = frozenset((kinds.USER, kinds.DEVICE, kinds.SESSION, kinds.PROCEDURE, kinds.PROVIDER, kinds.ALL))
 """The fields that direct a call to a specific target."""
 NAMED: Final = frozenset((kinds.PROCEDURE, kinds.PROVIDER))
-"""If a call has one of these fields, it is not passed to another provider when its provider declines it."""
+"""The fields with which a caller names a procedure or provider explicitly.
+
+A declined call is normally passed to another provider. These fields turn that off.
+"""
 
 
 def _try_next_provider(
@@ -147,9 +150,11 @@ class ProcedureRouter:
             raise errors.NoProvider(f"no provider{label} is registered for procedure {wanted}")
 
     def name_chunk(self, session: Session, message: Message) -> None:
-        """If the pull ``message`` continues a streamed call, give it that call's name.
+        """If ``message`` is a later part of a streamed call, set its name to the name of that call.
 
-        Only its seq decides where it goes. With a different name, it would avoid the hooks that select calls by name.
+        A later part is routed by the call's sequence number (``seq``) alone, but the application's hooks select
+        messages by name. Overwriting the name stops a client from bypassing a hook by sending a part under another
+        name.
         """
         call = session.calls.get(message.seq)
         if call is not None:
@@ -205,8 +210,11 @@ class ProcedureRouter:
 
         Returns:
             None if there are no such providers. Otherwise a tuple of three values: the procedure's key, the weight of
-            the connected providers (see ``load_balancing.share``), and their number of pending calls. If a provider has
-            bound the call's ordering key, the second value is the time at which it bound the key.
+            the connected providers (see ``load_balancing.share``), and their number of pending calls.
+
+            A provider can reserve ("bind") an ordering key, and then gets all calls with that key (see
+            ``sticky_routes``). For such a call, the tuple holds the time of the binding in place of the weight, and 0
+            pending calls.
         """
         found = realm.procedures.get(name)
         candidates = [] if found is None else [found]

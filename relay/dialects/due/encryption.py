@@ -7,7 +7,8 @@ RSA splits the payload into blocks and concatenates their ciphertexts. ECC is EC
 
     ephemeral public key, uncompressed │ IV │ AES-CTR ciphertext │ HMAC of the IV, the ciphertext and s2
 
-Callers supply the random bytes for ECIES. For RSA padding, OpenSSL generates its own random bytes.
+``s2`` is a configured string that both sides share. Callers supply the random bytes for ECIES. For RSA padding, OpenSSL
+generates its own random bytes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Follows the log of a Raft group that Majula nodes run, without voting and without I/O.
 
-A non-voting follower is called a *learner*. The leader sends two kinds of AppendEntries message to each learner. A
-heartbeat has no entries. The other kind carries the tail of the leader's log, and is sent when an entry is proposed or
-when the learner has rejected a message.
+Majula is a third-party messaging system that relay is compatible with. A non-voting follower is called a *learner*. The
+leader sends two kinds of AppendEntries message to each learner. A heartbeat has no entries. The other kind carries the
+tail of the leader's log, and is sent when an entry is proposed or when the learner has rejected a message.
 
 Majula's leader uses the positions in a response as indexes into its log, and crashes if one is out of range. This
 module therefore reports a position only if the leader's own message shows that the position exists.
@@ -22,7 +22,7 @@ APPEND_RESPONSE: Final = 3
 PUT: Final = 0
 DELETE: Final = 1
 NO_TERM: Final = -1
-"""A value for ``ConflictTerm`` that matches no log entry.
+"""A term that matches no log entry, for the ``ConflictTerm`` field of a response that rejects entries.
 
 It makes the leader resend its log from ``ConflictIndex``, instead of stepping back one entry at a time.
 """

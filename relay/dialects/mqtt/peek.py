@@ -1,6 +1,7 @@
 """Checks whether a new MQTT connection needs a persistent session.
 
-The check inspects the first bytes of the connection, before the connection is served.
+In a node with several worker processes, worker 0 serves all persistent sessions. The other workers inspect the first
+bytes of each connection, to decide whether to hand the connection to worker 0.
 """
 
 from __future__ import annotations

@@ -30,7 +30,9 @@ HALF_CLOSED_S: Final = 10.0
 
 @implementer(IHalfCloseableProtocol)
 class ProxyConnection(HttpConnection):
-    """A client's connection, which still gets its response if the client half-closes after a request.
+    """A client's connection to the proxy.
+
+    A client may half-close (shut down only its sending side) after a request, and still get the response.
 
     Until something is written to the connection, a half-close cannot be distinguished from a disconnect. The proxy
     therefore waits at most ``HALF_CLOSED_S`` for the response to begin. If the client closes its side after the

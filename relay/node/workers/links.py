@@ -71,7 +71,7 @@ class WorkerLinkService(NodeService):
         self._owns = section is None or not node.owns_data
         """Whether this service created the message exchange.
 
-        In a cluster, worker 0 shares the one in the cluster service.
+        It is False for worker 0 of a cluster node, which uses the cluster service's exchange instead.
         """
         self._meet: Callable[[], object] = _nothing
         if section is None:

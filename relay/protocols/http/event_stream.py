@@ -187,7 +187,8 @@ class EventStreamProtocol(HttpStreamProtocol):
     The response starts only after the core has accepted or rejected every subscription, so that a rejection can be
     reported as an HTTP error. Events that arrive earlier are buffered, because an event's ID must contain a position
     for every channel. The subscribe requests are followed by a ping, and the pong shows that the core has received all
-    of them. A reply that depends on the history store may still arrive after the pong.
+    of them. The pong alone does not start the response, because a subscribe reply that has to wait for the history
+    store may arrive later.
 
     An ID never points past an event that the client has not been sent. If some events are no longer stored, the ID
     skips them only after a ``gap`` event has reported the loss. The client can therefore always resume from the last ID

@@ -64,7 +64,10 @@ class ChannelWriter:
         self._retained: dict[int, tuple[Any, ...]] = {}
         self._packed: dict[ChannelRow, _PackedRow] = {}
         self.saved_rows = 0
-        """The number of rows that packing has saved. ``Trimmer.keep_pace`` reads this counter and resets it."""
+        """The number of rows saved by packing several publications into one row.
+
+        ``Trimmer.keep_pace`` reads this counter and resets it.
+        """
         self.over: dict[ChannelRow, None] = {}
         """Channels that exceed their retention limits and need trimming."""
 
@@ -135,7 +138,8 @@ class ChannelWriter:
     def _pack(self, channel: ChannelRow, run: HistoryAppend, frames: Sequence[bytes], size: int) -> None:
         """Add a run (consecutive publications that were appended together) to the channel's buffered row.
 
-        A new row is started if the run has different timestamps, does not directly follow the row, or does not fit.
+        The run joins that row only if it has the same timestamps as the row, continues the row's offsets, and fits.
+        Otherwise a new row is started.
         """
         row = self._packed.get(channel)
         start = run.at_ms, run.expires_ms, run.offset - 1

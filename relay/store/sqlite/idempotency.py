@@ -56,8 +56,8 @@ class IdempotencyKeys:
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
         """Return the position and digest stored under ``key``, or None if the key is unknown or has expired.
 
-        ``window_ms`` is the time for which keys are currently remembered (the idempotency window). The key is assumed
-        to have been stored with the same window.
+        ``window_ms`` is the time for which keys are currently remembered (the idempotency window). Only a key's expiry
+        time is stored, so the key's age is inferred by assuming that the window has not changed.
         """
         place, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
         return (place, digest) if until_ms and until_ms > self._age_clock.end_ms(window_ms) else None

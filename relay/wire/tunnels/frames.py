@@ -2,8 +2,10 @@
 
 ::
 
-    client:  D2 'RLT' · ticket 32 bytes · received u64          node:  01 · received u64, or 00 and close
-    then both:  kind u8 · stream u32 · value u32 · payload
+    client's handshake   the byte D2, 'RLT', a ticket (32 bytes), bytes received so far (u64)
+    node's response      to accept: the byte 01, bytes received so far (u64)
+                         to reject: the byte 00, and the connection is closed
+    each later frame     kind (u8), stream (u32), value (u32), payload
 
         kind      stream     value      meaning
     1   OPEN      stream     length     opens a stream; the payload is a ``StreamOpenInfo`` in MessagePack

@@ -6,12 +6,12 @@
                                 ─▶ core: MsgSnap ─▶ if accepted, machine.restore and a restore record in the log
 
 The snapshot is written to disk before the Raft core sees it. If the core accepts it, a "restore record" is written to
-the log, stating that the log now starts at this snapshot. If the node crashes between these two writes, ``startup``
-finds the snapshot and writes the missing record.
+the log, stating that the log now starts at this snapshot. If the node crashes after writing the snapshot but before
+writing that record, ``startup`` finds the snapshot and writes the missing record.
 
 A state machine that keeps its state in a file stores the chunks itself. The snapshot store then holds only a reference
-to that file. If such a state machine is damaged, it also accepts a snapshot that the Raft core has no use for (see
-``rebuild``).
+to that file. If the file is damaged, a snapshot is accepted even if the Raft core does not need one. That snapshot
+replaces only the state machine (see ``rebuild``).
 """
 
 from __future__ import annotations

@@ -2,9 +2,11 @@
 
 ::
 
-    username   EXPIRY ":" REALM "/" USER       Unix time; relay's realm, URL-quoted ("default" if omitted)
-    password   base64(HMAC-SHA1(secret, username))                as in coturn's ``use-auth-secret``
-    nonce      EXPIRY as 8 hex digits · 16 hex digits of an HMAC of it and the client's address
+    username   EXPIRY:REALM/USER
+               EXPIRY is a Unix time. REALM is the relay realm (tenant), URL-quoted; it is "default" if omitted.
+    password   base64(HMAC-SHA1(secret, username)), as in coturn's ``use-auth-secret``
+    nonce      The nonce's expiry time as 8 hex digits, followed by 16 hex digits of an HMAC.
+               The HMAC covers that time and the client's address.
 
 The server stores neither credentials nor nonces, because it can verify them with the secret. A valid nonce proves that
 the client received a datagram at its address, and therefore that the address is not spoofed.
@@ -23,7 +25,7 @@ from relay.config.direct import Turn
 from relay.nat.ice.stun import Place
 
 REALM: Final = "relay"
-"""The STUN realm.
+"""The realm name in STUN authentication. It is unrelated to relay's realms (tenants).
 
 Every authentication challenge contains the realm. To prevent amplification attacks, a challenge may be at most three
 times the size of the request, so the name must be short.

@@ -5,9 +5,10 @@ individually::
 
     add new servers ──▶ replace the map ──▶ disable old servers ──their connections end──▶ delete them
 
-HAProxy cannot add a ``backend`` section at run time. The configuration file therefore defines spare sections for each
-combination of policy and limits, and a new pool uses one of them. A change to the routing table requires a reload with
-a new file only when no suitable spare section is left.
+Each pool of servers needs a ``backend`` section, which HAProxy cannot add at run time. The configuration file therefore
+defines spare sections. A section's load-balancing policy and limits are fixed, so a new pool must use a spare section
+whose settings match its own. A change to the routing table requires a reload with a new file only when no suitable
+spare section is left.
 """
 
 from __future__ import annotations

@@ -3,10 +3,10 @@
     client frame ─▶ ``DueProtocol`` ─▶ core (rate limits, hooks, permissions) ─▶ ``DueGate.pull`` ─▶ due node
     node request ─▶ ``GateRequestHandler`` ─▶ sessions
 
-In due, each frame from a client has a route, which is a number that selects the node and handler that process the
-frame. The gate registers each route of a due node as a local procedure, unless a handler already has that name. A node
-does not reply to a forwarded frame, but sends the client a separate message instead. A call therefore completes as soon
-as it has been forwarded.
+In this module, a "node" is one of due's back-end servers. Each frame from a client has a route, which is a number that
+selects the node and handler that process the frame. The gate maps each route to a procedure name and registers that
+procedure, unless relay already has a local handler with the same name. A node does not reply to a forwarded frame, but
+sends the client a separate message instead. A call therefore completes as soon as it has been forwarded.
 
 The locator is a Redis database in which due records the nodes that each user is bound to.
 """

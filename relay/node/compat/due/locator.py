@@ -3,8 +3,10 @@
 The locator records which gate (gateway) and which nodes (back-end servers) each user is bound to. An alias names a
 group of interchangeable nodes, and a user is bound to at most one node for each alias.
 
-PREFIX:user:UID:gate    the gate's ID              PREFIX:cluster:gate:event    relay publishes its changes
-PREFIX:user:UID:node    a hash, alias → node ID    PREFIX:cluster:node:event    relay subscribes to nodes' changes
+PREFIX:user:UID:gate         a key that holds the ID of the user's gate
+PREFIX:user:UID:node         a hash that maps each alias to the ID of the user's node
+PREFIX:cluster:gate:event    the channel on which relay publishes changes to its own bindings
+PREFIX:cluster:node:event    the channel on which relay receives changes to the nodes' bindings
 """
 
 from __future__ import annotations

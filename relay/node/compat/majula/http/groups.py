@@ -1,7 +1,8 @@
 """Implements Majula's Raft groups and elections on relay's cluster (docs/guides/key-value.md).
 
-Key ``k`` of group ``g`` is stored as JSON under ``majula/g/k``, and a write is acknowledged once a majority has it.
-Election ``g`` is named ``majula.g``, and its candidate is the relay node itself rather than the client.
+Majula is a third-party messaging system that relay is compatible with. Key ``k`` of group ``g`` is stored as JSON under
+``majula/g/k``, and a write is acknowledged once a majority has it. Election ``g`` is named ``majula.g``, and its
+candidate is the relay node itself rather than the client.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The HTTP endpoints of Majula's signaling server.
 
-The server lists the Majula nodes that have registered with it. To find the Majula nodes that are online, it queries the
+Majula is a third-party messaging system, whose nodes use a signaling server to reach each other through NATs. The
+server lists the Majula nodes that have registered with it. To find the Majula nodes that are online, it queries the
 sessions of all relay nodes. Majula nodes that have gone offline are remembered separately by each listener.
 """
 
