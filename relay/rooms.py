@@ -82,7 +82,7 @@ class Room:
     name: str
     realm: str
     properties: Properties
-    """The properties by which matchmaking selects a room. They start as the values that its creator requested."""
+    """The properties by which matchmaking selects a room. Initially, those that the room's creator requested."""
     locked: bool = False
     """If True, no more players can join."""
     state: Any

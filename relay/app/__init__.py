@@ -132,7 +132,8 @@ class Reply:
 HANDLER_EXCEPTIONS: Final = (*APPLICATION_EXCEPTIONS, GeneratorExit)
 """The exceptions that are caught from a handler, so that they fail only the current call.
 
-``GeneratorExit`` is included because the code that catches them is not a coroutine, and need not let it propagate.
+A coroutine must let ``GeneratorExit`` propagate. The code that uses this tuple is not a coroutine, so it can safely
+catch ``GeneratorExit`` too.
 """
 
 

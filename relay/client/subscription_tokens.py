@@ -42,7 +42,7 @@ class TokenRenewer:
         self._interval_s: float | None = None
         self._joined = self._fetching = self._stopped = False
         self._replaced_expired = False
-        """Whether the server has yet to accept a token that was fetched because the previous one had expired."""
+        """True from the moment that a token is reported as expired until the server accepts its replacement."""
 
     def renew(self) -> None:
         """Get a token and send it to the server."""

@@ -9,7 +9,7 @@ Only the clocks of voting nodes count. If a majority of them are within ``SKEW_S
 clock is far off uses the cluster's time instead, and reports the skew as a problem.
 
 If no majority agrees, a node continues from the last agreed time by using its monotonic clock. A node that has never
-seen a majority agree stores nothing.
+seen a majority agree does not know the time, so it rejects writes to the replicated stores.
 
 This module never sets the system clock, and Raft does not depend on the time that it computes.
 """
@@ -77,7 +77,7 @@ class ClusterClock:
     def agreed_ms(self) -> int | None:
         """Return the cluster's time in Unix milliseconds, or None if this process has never seen a majority agree.
 
-        A majority of the voters' clocks have already reached the returned time.
+        The result is that of the slowest clock in the agreeing majority, so a majority has already reached this time.
         """
         return None if self._agreed is None else int((self._agreed + self._steady_s()) * 1000)
 

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from relay.hooks import Hooks
 
 PRIVATE: Final = "%24"
-"""The escaped ``$`` at the start of a private channel's name."""
+"""The prefix of a private channel of the Centrifuge protocol. Clients write it as ``$``, which relay escapes."""
 NAMES_KNOWN_MAX: Final = 10_000
 """The size of the cache of validated names and their channel rules. The cache is cleared when it is full."""
 
@@ -205,7 +205,7 @@ class Hub:
         self.wheel.start()
 
     def resolve_collaborators(self) -> None:
-        """Copy the collaborators into slots, where the fast path reads them for every message."""
+        """Copy the collaborators into the hub's own attributes, where the C fast path reads them for every message."""
         found = self._collaborators()
         self.directory = found.directory
         self.remote_nodes = found.remote_nodes

@@ -2,7 +2,8 @@
 
 The C fast path does not report its publications individually. It looks up the subscribers once for a whole batch, and
 then adds the size of the batch to the node's totals. This module therefore calculates the size of a batch from how much
-those totals have increased. It does so when the next publication arrives, or at the end of the reactor iteration.
+those totals have increased. The calculation happens when the next publication arrives, or at the end of the reactor
+iteration.
 """
 
 from __future__ import annotations

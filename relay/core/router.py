@@ -6,6 +6,9 @@
                        the session's later frames wait in ``Router.held``; other sessions continue
 
 A ``RelayError`` raised at any step becomes the error reply to that frame.
+
+The *frame sequencer* (``relay.core.frame_order``) keeps a session's frames in order while some of them are being
+written to a store.
 """
 
 from __future__ import annotations

@@ -187,9 +187,9 @@ class Http2Connection(TimerEntry):
     def _take(self, found: list[events.Event]) -> None:
         """Handle a batch of h2 events, starting with the stream resets.
 
-        By the time it returns the events, h2 has already processed all the frames in the batch. It therefore rejects
-        any output on a stream that was reset, even in response to an event that came before the reset. Handling the
-        resets first avoids producing such output.
+        h2 processes all the frames in a batch before it returns their events. As a result, h2 rejects any output on a
+        stream that was reset, even in response to an event that came before the reset. Handling the resets first avoids
+        producing such output.
         """
         ended: set[int] = set()
         reset: list[GrpcCall] = []
@@ -389,7 +389,11 @@ class _NotGrpc(Protocol):
 
 
 def _request(headers: Headers, client: HttpPeer, known: HeadCache | None) -> Request:
-    """Build a ``Request``, with ``:authority`` as its Host header. ``known`` is the previous request's cache."""
+    """Build a ``Request``, with ``:authority`` as its Host header.
+
+    ``known`` caches values derived from the previous request's headers. It is reused if the headers are the same,
+    apart from the timeout.
+    """
     method = path = authority = b""
     found: Headers = []
     for name, value in headers:

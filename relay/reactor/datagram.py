@@ -81,9 +81,9 @@ class NativeDatagrams:
     def received(self, data: bytes, address: Any) -> None:
         """Deliver a datagram to the protocol, logging any exception.
 
-        uvloop starts reading when ``connection_made`` returns, even if that method closed the transport. A port that
-        was paused in its first reactor iteration may therefore still receive datagrams. They are buffered until the
-        port is resumed.
+        Datagrams can arrive even though the port is paused. If the port is paused in its first reactor iteration,
+        ``Receiver.connection_made`` closes uvloop's transport, but uvloop still starts reading when that method
+        returns. The datagrams that uvloop reads then are buffered until the port is resumed.
         """
         if self._receiver is None:
             if self.connected and not self._closing:

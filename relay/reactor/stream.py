@@ -11,8 +11,9 @@ call happens in a later reactor iteration, and never from within a transport met
     peer's FIN, abortConnection, an error of the application ──┐
     loseConnection ──drained──▶ close ─────────────────────────┴──▶ connection_lost ──▶ protocol.connectionLost
 
-If an abort or an exception in the application ended the connection, it is passed to ``connectionLost`` as the reason.
-Otherwise the reason is ``ConnectionLost`` if uvloop reports an error, and ``ConnectionDone`` if it does not.
+The reason passed to ``connectionLost`` is ``ConnectionAborted`` after an abort. If an exception in the application
+ended the connection, the reason is that exception. Otherwise the reason is ``ConnectionLost`` if uvloop reports an
+error, and ``ConnectionDone`` if it does not.
 """
 # ruff: noqa: N802, N803 - the names of methods and arguments are Twisted's
 

@@ -10,6 +10,6 @@ Modules:
     quota             storage limits, in total and per realm
     idempotency       duplicate detection by idempotency key
     age_clock         age calculations that tolerate changes to the system clock
-    purge_counters    counts deleted channels, so that recovery can detect a gap
+    purge_counters    counts deleted channels, so that a client can tell whether an empty channel lost publications
     rollback_markers  detects data files that were restored from an older copy
 """

@@ -157,8 +157,8 @@ class RedisHistorySubscriber:
     def _evict(self) -> None:
         """Make room for another position.
 
-        Recent positions are kept if possible. Without its position, only the nodes' clocks can tell a channel's
-        delivered publications from its missed ones.
+        Recent positions are kept if possible. Once a channel's position is evicted, its catch-up must select the missed
+        publications by timestamp, which depends on the accuracy of the nodes' clocks.
         """
         newest = self._newest
         while len(newest) >= min(CHANNELS_IDLE_MAX, CHANNELS_MAX):
@@ -257,9 +257,9 @@ class RedisHistorySubscriber:
     def _change_epoch(self, reading: ChannelCatchUp, epoch: str) -> None:
         """Find the offset from which to continue in a new epoch.
 
-        A new primary may have lost the end of the log, and assigned those offsets to other publications. Those
-        publications can be recognized by their timestamps, which are later than that of any publication delivered so
-        far.
+        A new primary may have lost the end of the log, and then reused the lost offsets for new publications. A
+        publication with a reused offset is recognized by its timestamp, which is later than that of any publication
+        delivered so far.
         """
         if _log(epoch) != _log(reading.epoch):  # Redis deleted the channel and has started a new log.
             reading.after, reading.epoch = 0, epoch
@@ -285,5 +285,5 @@ class RedisHistorySubscriber:
 
 
 def _log(epoch: str) -> str:
-    """Return the part of an epoch that identifies the channel's log. It stays the same on a new primary."""
+    """Return the part of an epoch that identifies the channel's log. A failover changes only the rest of the epoch."""
     return epoch.partition(".")[0]

@@ -1,9 +1,10 @@
 """Reads users' passwords and channel memberships from a Redis that a back end maintains.
 
-::
+The keys follow the layout of Cable, a third-party messaging server. Their prefixes are configured:
 
-    JOIN_PREFIX:USER   a hash, channel → role      HSET cable-user-join::ann room.1 member
-    AUTH_PREFIX USER   a string, the password      SET cable-user-auth:ann secret
+- ``{join_prefix}:{user}`` is a hash that maps the user's channels to roles. For example:
+  ``HSET cable-user-join::ann room.1 member``.
+- ``{auth_prefix}{user}`` is a string that holds the user's password. For example: ``SET cable-user-auth:ann secret``.
 
 A user's channels are read before the session starts, and polled while the user is online. The back end decides which
 channels a user belongs to. relay writes to the hashes only when the back end requests a change through the

@@ -1,9 +1,14 @@
 """The client's connection state machine: connecting, handshake, heartbeats, resume and close. It does no I/O.
 
-    idle ─start─▶ [token] ─▶ connecting ─reached─▶ greeting ─welcome─▶ ready
-                    ▲          ▲ │ all lost          │ refused            │ lost, goodbye, idle
-                    │          └─┼── lost, timeout ──┤                    │
-                    └── waiting ◀┴───────────────────┴────────────────────┘
+The states are:
+
+- ``idle``: ``start`` has not been called yet.
+- ``token``: Waiting for a token from the application. Next is ``connecting``.
+- ``connecting``: Opening transports. Next is ``greeting`` if one reaches the server, or ``waiting`` if they all fail.
+- ``greeting``: Waiting for the handshake response. Next is ``ready``, or ``waiting`` if the server rejects the client.
+  If the transport is lost or times out, next is ``connecting`` if another one can be tried, and otherwise ``waiting``.
+- ``ready``: The session is open. Next is ``waiting`` if the connection is lost, goes silent or is closed by the server.
+- ``waiting``: Pausing before a reconnect. Next is ``token`` or ``connecting``.
 
 The client's handshake request is called the *hello*, the server's response is the *welcome*, and a close frame is a
 *goodbye*.
@@ -77,7 +82,7 @@ class ConnectionDelegate(Protocol):
 
 
 class ClientConnection:
-    """Keeps one client connected. ``state`` is one of the states in the module's diagram."""
+    """Keeps one client connected. ``state`` is one of the states that the module's docstring lists."""
 
     def __init__(
         self,

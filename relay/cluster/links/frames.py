@@ -18,6 +18,7 @@ The first byte is the frame's kind. One frame can carry messages for many Raft g
     7  CHUNK_BACK  ``[group, index, term, number, accepted]``: the response to a chunk.
     8  SAID        A best-effort broadcast that belongs to no Raft group. Heartbeat-based elections use it.
     9  REBUILD     ``[group, index, forked]``: requests a snapshot that covers ``index``, to replace a damaged replica.
+                   ``forked`` means that the snapshot must replace the sender's Raft log as well.
     10 CLOCK       The sender's Unix time in milliseconds, as a MessagePack integer.
 
 Older releases do not understand kinds 9 and 10, so a node sends them only once the cluster has reached feature level 1

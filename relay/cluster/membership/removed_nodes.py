@@ -1,18 +1,17 @@
 """Stops dialling nodes that have been removed from all of this node's Raft groups.
 
-::
+A former member is *dropped* once it is no longer in the configuration of any local group. This node does not dial a
+dropped node, and does not show it on ``/metrics``. Dialling resumes in two cases:
 
-    member of a local group ──no longer in any configuration──▶ dropped: not dialled, not on ``/metrics``
-       ▲       ▲                                               │ it sends more than keepalives
-       │       └──────────── in a configuration again ─────────┤
-       │                                                       ▼
-       └──────────── in a configuration again ─────────── dialled while it has an incoming link to this node
+- The dropped node appears in a configuration again. It is then an ordinary member.
+- The dropped node sends something other than keepalives. It is then dialled for as long as its own link to this node
+  stays open.
 
 This node keeps dialling a node that has never been a member, because that node may be about to join. After a restart,
 former members are identified from the list of founding voters, the log and the snapshot.
 
-Sometimes a dropped node requests a vote or sends entries. It may have been added back by a log entry that this node has
-not received yet. This node therefore dials it again. Otherwise this node could not respond, and might never receive
+The second case is needed because a dropped node that requests a vote or sends entries may have been added back, by a
+log entry that this node has not received yet. Without dialling, this node could not respond, and might never receive
 that entry.
 """
 

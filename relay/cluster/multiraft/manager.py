@@ -13,8 +13,8 @@ stops receiving ticks and sending heartbeats until something wakes it. Such a gr
 
 **Liveness.** Quiet groups cannot detect a dead leader, so liveness is tracked per node. On every tick, each connected
 node is sent a keepalive, unless it has just been sent another frame. If nothing arrives from a node for one election
-timeout, the groups of which it is a member wake up. The groups that it led also start an election (see
-``fast_failover``). If the transport reports that a node is unreachable, both steps are taken immediately.
+timeout, the groups that include the silent node wake up. The groups that the silent node led also start an election
+(see ``fast_failover``). If the transport reports that a node is unreachable, both steps are taken immediately.
 """
 
 from __future__ import annotations

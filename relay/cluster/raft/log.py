@@ -173,7 +173,7 @@ class RaftLog:
             self.committed = index
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Replace the whole log with a snapshot from the leader (paper 7)."""
+        """Replace the whole log with a snapshot from the leader (Raft paper, section 7)."""
         say(
             self._logger,
             INFO,

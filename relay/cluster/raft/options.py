@@ -1,4 +1,7 @@
-"""The settings of one Raft node."""
+"""The settings of one Raft node.
+
+"Paper" and "thesis" refer to sections of the Raft paper and of Diego Ongaro's dissertation.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     applied: int = 0
     """After a restart, the index of the last entry that the state machine has already applied."""
     async_storage_writes: bool = False
-    """Whether storage work is requested with MsgStorageAppend and MsgStorageApply, so that ``advance`` is not used."""
+    """Whether Raft requests storage work with the messages MsgStorageAppend and MsgStorageApply.
+
+    If so, the caller reports finished work with response messages, instead of calling ``advance``.
+    """
     message_size_max: int = 256 * 1024
     """The size limit of one append. 0 means one entry per append."""
     committed_size_max: int = 0

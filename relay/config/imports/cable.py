@@ -1,4 +1,4 @@
-"""Converts Cable's ``config.yaml`` to a relay configuration.
+"""Converts the ``config.yaml`` of Cable, a third-party messaging server, to a relay configuration.
 
 Two formats are supported: the current format, which Cable's code reads, and an earlier format that Cable's README still
 shows. The earlier format has a single ``redis.address`` and four Kafka topics. It lacks ``messageRoute``, ``auth`` and
@@ -57,7 +57,10 @@ def _given(**settings: object) -> Json:
 
 
 def _drop_all() -> list[Json]:
-    """Return a value for ``cable.kinds`` that drops every message. An empty list would route them all."""
+    """Return a value for ``cable.kinds`` that drops every message.
+
+    An empty list would not do this: with no rules, every kind of message is routed.
+    """
     return [{"kind": 0, "to": "none"}]
 
 
@@ -138,9 +141,12 @@ def _permit(destinations: set[str], copies: list[Json]) -> Json:
 
 
 def _access(method: str, secret: str, permit: Json) -> tuple[Json, Json]:
-    """Return the authentication settings for a client listener, and those for its ``cable`` section.
+    """Translate Cable's authentication ``method`` to settings for a relay listener.
 
-    Both are empty unless ``method`` accepts every client or uses one shared password.
+    Returns:
+        Two dictionaries: settings for the listener itself, and settings for the listener's ``cable`` subsection, which
+        holds the options of the Cable protocol. Both are empty unless ``method`` accepts every client or uses one
+        shared password.
     """
     anybody = {"anonymous": {"access": "public", "names": True, "permissions": permit}}
     if method == "pass":

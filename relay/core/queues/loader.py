@@ -1,12 +1,14 @@
 """Loads messages from the store into the queues' in-memory windows.
 
-    space in the window ──▶ load after the cursor ──▶ offer each message ──▶ repeat until full or caught up
-    delayed or retrying ──▶ one timer per message
-    skipped             ──▶ one timer per queue, for the earliest
+A *window* is the part of a queue that is kept in memory (see ``window``). While a window has space, the loader reads
+the next messages from the store and offers them to the window, until the end of the queue is reached.
 
-A *window* is the part of a queue that is kept in memory (see ``window``). Each queue has at most one store read in
-progress. A message may be stored during that read without being added to the window. In that case
-``QueueWindow.missed`` is set, so that the end of the read is not mistaken for the end of the queue.
+A message in the window that is delayed or waiting for a retry gets its own timer. The window may also skip a delayed
+message, leaving it in the store. All skipped messages of a queue share one timer, set for the earliest of them.
+
+Each queue has at most one store read in progress. A message may be stored during that read without being added to the
+window. In that case ``QueueWindow.missed`` is set, so that the end of the read is not mistaken for the end of the
+queue.
 """
 
 from __future__ import annotations

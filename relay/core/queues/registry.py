@@ -1,11 +1,10 @@
 """The registry of a node's queues, which also batches their writes to the store.
 
-    put, settle ──▶ buffered ──next reactor iteration──▶ one batch of each ──▶ store ──▶ done, once per batch
-
-A put enqueues a message, and a settlement records the result of a delivery, such as an acknowledgement. If several
-batches arrive while the store is committing, it writes them together in its next commit. Pending writes are limited by
-``pending_max``. While that many puts are pending, further puts are rejected. While that many settlements are pending,
-delivery pauses.
+A put enqueues a message, and a settlement records the result of a delivery, such as an acknowledgement. Both are
+buffered until the next reactor iteration, and then go to the store as one batch of puts and one batch of settlements.
+The store reports completion once per batch. Batches that arrive during a commit are written together in the next
+commit. Pending writes are limited by ``pending_max``. While that many puts are pending, further puts are rejected.
+While that many settlements are pending, delivery pauses.
 """
 
 from __future__ import annotations
@@ -199,7 +198,10 @@ class QueueRegistry:
         recount.step()
 
     def settle(self, settle: QueueSettlement) -> None:
-        """Add a settlement to the next batch. Its ``context`` must be a tuple of window entry and callback."""
+        """Add a settlement to the next batch.
+
+        ``settle.context`` must be a pair: the message's in-memory entry, and a callback for the result or None.
+        """
         self.settling += 1
         self._settles.append(settle)
         if not self._scheduled:

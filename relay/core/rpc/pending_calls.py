@@ -1,10 +1,10 @@
 """Tracks calls that are waiting for their reply.
 
-    pending ──reply(more)──▶ pending ──reply──▶ done
-      │ ▲ further chunks of the call, while the previous one has the ``more`` flag
-      │ error, cancel, deadline, caller gone, provider gone
-      ▼
-    done (the caller gets exactly one final response; the provider of an abandoned call gets ``cancel``)
+A call stays pending until its final reply, which is the first reply without the ``more`` flag. The request can be sent
+in chunks too: another chunk may follow as long as the previous one has the ``more`` flag.
+
+A call ends early if it fails, is cancelled or reaches its deadline, or if the caller or the provider is gone. The
+caller gets exactly one final response. If a call is abandoned, its provider (the callee) is sent ``cancel``.
 
 A call is indexed twice: in the caller's ``Session.calls`` by the caller's ``seq``, and in the provider's
 ``Session.pending`` by a sequence number that the server assigns. Its deadline is on the hub's timer wheel.
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 ALWAYS_SMALL: Final = 1024
 """The lowest value that ``limits.frame_bytes_max`` can have.
 
-A reply below this size always fits, so the configured limit need not be read. That saves three attribute lookups per
-reply.
+A reply of up to this size is within any limit, so the configured limit need not be read. That saves three attribute
+lookups per reply.
 """
 REPLY_FLAGS: Final = kinds.MORE | kinds.UNORDERED | kinds.INDEPENDENT
 ASKED_FLAGS: Final = kinds.MORE | FORWARDED_FLAGS

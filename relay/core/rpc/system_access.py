@@ -8,8 +8,9 @@ A call such as ``$raft.put`` is allowed in two cases:
   socket, belongs to the realm ``default``, and has the ``call`` permission ``**``.
 
 WebSocket and TLS clients never count as local, because behind a reverse proxy they would all appear to come from this
-host. A proxy that forwards plain TCP has the same effect. It must therefore use the PROXY protocol, unless local access
-is disabled by setting the access to ``permitted``.
+host. Clients behind a proxy that forwards plain TCP appear to come from this host too, and would count as local. With
+such a proxy, either use the PROXY protocol, which passes on the client's real address, or disable local access. For
+``$raft``, setting ``cluster.api`` to ``permitted`` disables it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 LOCAL_TRANSPORTS: Final = ("tcp", "unix")
 REALM: Final = "default"
 ALL_REALMS: Final = ("$backup",)
-"""The procedures that expose the data of every realm. Only sessions in ``REALM`` can be allowed to call them."""
+"""The procedures that expose the data of every realm. Only sessions in the realm ``default`` may call them."""
 
 
 class SystemProcedureGuard:

@@ -29,8 +29,8 @@ def has_capacity(session: Session, free: int = 0) -> bool:
 
     The limit is ``history.page_bytes_max`` or ``free`` bytes, whichever is larger.
 
-    For a disconnected persistent session, the resume buffer counts as unsent output, because it would drop messages if
-    it overflowed.
+    For a disconnected persistent session, the contents of the resume buffer count as unsent output. Adding output
+    without a limit would overflow that buffer, and messages would be dropped.
     """
     limit = max(free, session.hub.config.history.page_bytes_max)
     if session.peer is not None:

@@ -152,7 +152,7 @@ class Session:
         self.thinned = 0
         """The value that ``sent`` must reach before ``unacked`` is scanned for stale messages again.
 
-        It also limits how often dropped messages are reported.
+        ``shorten`` uses the same threshold to limit how often it reports dropped messages.
         """
         self.paced: deque[Callable[[], object]] | None = None
         """The senders that are waiting for the client to have capacity (``relay.core.sessions.pacing``)."""
@@ -183,7 +183,10 @@ class Session:
         self.expiry: TimerEntry | None = None
         self.window: TimerEntry | None = None
         self.placed = False
-        """Whether the device ID is unique even without a user, as with the client IDs of third-party protocols."""
+        """Whether the device ID identifies the session even if the session has no user.
+
+        This is true for third-party protocols, whose client IDs serve as device IDs.
+        """
         self.memory: SessionState | None = None
         """Protocol adapter state that survives reconnects, such as the client's acknowledgements."""
         self.stored: PersistentSession | None = None

@@ -1,9 +1,12 @@
 """Maps Cable's message kinds, properties and status codes to relay's names, metadata and errors.
 
-    Cable                In relay
-    a message of kind 3  a push named ``cable.3``; on a channel, the metadata ``cable.kind``
-    property 7           the metadata ``cable.7``; properties 1 (user) and 2 (channel) are the destination
-    a broadcast          has the metadata ``cable.to``, so that recipients do not get property 1
+Cable is a third-party messaging server. Its message kinds and property keys are numbers, which are mapped as follows:
+
+- A message of kind 3 becomes a push named ``cable.3``. If the message is published to a channel instead, the kind is
+  stored in the metadata key ``cable.kind``.
+- Property 7 becomes the metadata key ``cable.7``. Properties 1 (user) and 2 (channel) give the message's destination.
+- A broadcast is marked with the metadata key ``cable.to``. relay normally adds the recipient's name to a push as
+  property 1, but does not do so for a broadcast.
 """
 
 from __future__ import annotations

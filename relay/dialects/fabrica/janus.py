@@ -1,7 +1,10 @@
-"""The client protocol of the Janus gateway: Fabrica's framing, with encrypted protobuf packets.
+"""The client protocol of Janus, the gateway of the third-party Fabrica Net framework.
 
-    client  mod 1, seq 1: signed X25519 key, token, time       ─▶  hello
-    server  mod 1, seq 1: signed X25519 key, time, index 1     ◀─  welcome
+Janus uses Fabrica's framing, with encrypted protobuf packets. Two numbers give a packet's type: ``mod`` selects a
+module, and ``seq`` selects a message of that module. The handshake is two packets, both with ``mod`` 1 and ``seq`` 1:
+
+1. The client sends its signed X25519 key, a token and the time. This becomes relay's handshake request (hello).
+2. If the client is accepted, relay responds with its own signed X25519 key, the time and the packet index 1.
 
 After the handshake, every frame is encrypted and authenticated with the shared secret. The client numbers its packets
 starting from the index in the server's response. A rejected client gets no response.
@@ -31,7 +34,7 @@ from relay.wire.protobuf_fields import FlatMessage, flat
 
 SYSTEM: Final = 1
 HANDSHAKE, HEARTBEAT, UNEXPECTED_ERROR, LOGOUT = 1, 2, 3, 4
-"""The ``seq`` values of the ``SYSTEM`` module."""
+"""The message types (``seq``) of the packets whose ``mod`` is ``SYSTEM``."""
 FIRST_INDEX: Final = 1
 SUCCEEDED: Final = 1
 KEY_BYTES: Final = 32

@@ -1,6 +1,7 @@
 """Translates between a Fabrica Net client's frames ("packs") and the core's messages.
 
-    i32 big-endian length, at least 1 │ pack
+Fabrica Net is a third-party framework. Each pack is preceded by its length, a big-endian i32 of at least 1. A *packet*
+is the parsed content of a pack.
 
 An anonymous session starts with the connection. The first pack is the application's login: a call whose handler may
 bind the session to a user. The client must wait for the reply before sending more, and an error closes the connection.
@@ -31,7 +32,7 @@ PLAYER: Final = "player"
 AUTH: Final = "fabrica.auth"
 PACK: Final = "fabrica.pack"
 RAW: Final = Packet()
-"""The packet that is recorded as the pending request when a pack is forwarded without being parsed."""
+"""A placeholder for the packet of a pending request, used when the pack was forwarded without being parsed."""
 
 
 class PackProtocol(LengthPrefixedProtocol[Packet]):

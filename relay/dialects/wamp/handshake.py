@@ -30,7 +30,10 @@ PROVIDER: Final = "relay"
 PASSED_THROUGH: Final = "payload_passthru_mode"
 ENCRYPTED: Final = "payload_transparency"
 TAKES_PARTS: Final = "Wampy.js"
-"""The agent name of a client that supports progressive invocations without announcing them."""
+"""The agent name of a client library that can receive a call in several parts, but does not announce that feature.
+
+WAMP calls the feature ``progressive_call_invocations``.
+"""
 
 
 class HandshakeAborted(Exception):
@@ -44,7 +47,7 @@ class HandshakeAborted(Exception):
 class ClientFeatures(msgspec.Struct, frozen=True):
     """The optional features that a client supports, and whether the client is Autobahn.
 
-    Autobahn sends no agent name, so it is recognized by the features that it announces.
+    Autobahn is a WAMP client library. It sends no agent name, so it is recognized by the features that it announces.
     """
 
     interruptible: bool = False

@@ -65,7 +65,10 @@ class WampProtocol(DialectProtocol):
     """Whether pings are WAMP messages instead of the transport's."""
 
     def __init_subclass__(cls) -> None:
-        """Let a subclass that inherits ``encode`` keep its parent's encoding number, so both share encoded messages."""
+        """Give a subclass the same ``encoding`` number as its parent, unless the subclass overrides ``encode``.
+
+        Protocols with the same number share encoded messages.
+        """
         inherited = cls.encoding
         super().__init_subclass__()
         if "encode" not in cls.__dict__:
@@ -75,7 +78,10 @@ class WampProtocol(DialectProtocol):
         super().__init__(setting)
         self.session_state: WampSessionState | None = None
         self.opens: frozenset[str] = frozenset()
-        """The payload passthru features that the client announced. They determine which opaque payloads it accepts."""
+        """The features that the client announced for receiving payloads that the router does not decode.
+
+        WAMP calls this payload passthru. The features determine which kinds of opaque payload the client accepts.
+        """
         self.state = WAITING
         self.pings = True
         """Whether the client answers pings. If it does not, it has no idle timeout."""
@@ -293,7 +299,7 @@ class WampProtocol(DialectProtocol):
         return "" if self.takes(seal_of(message)) else "does not support this payload passthru mode"
 
     def will_messages(self) -> Iterable[tuple[float, Message]]:
-        """Return the client's testaments, which are published even after a GOODBYE."""
+        """Return the messages to publish when the session ends, even after a GOODBYE. WAMP calls them testaments."""
         return self.own.will_messages()
 
     def close_code(self, reason: int) -> int:

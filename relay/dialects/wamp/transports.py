@@ -4,6 +4,9 @@
                 wamp.2.json.batched                             each message ends with 0x18 or 0x1e
                 wamp.2.msgpack.batched, wamp.2.cbor.batched     each message has a 4-byte length prefix
     RawSocket   handshake 7f LS 00 00 in both directions        then frames: u8 type, u24 length, payload
+
+The RawSocket handshake is four bytes, shown in hexadecimal. In its second byte, ``L`` sets the maximum length of a
+message to 2^(9 + L) bytes, and ``S`` is the number of the serializer.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ MESSAGE: Final = 0
 PING: Final = 1
 PONG: Final = 2
 WHOLE: Final = 8
-"""A flag in the frame type that marks a payload of exactly ``LONGEST`` bytes."""
+"""A flag in the frame type for a payload of exactly ``LONGEST`` bytes, which the 24-bit length cannot express."""
 
 
 class JsonMessage(EncodedMessage):

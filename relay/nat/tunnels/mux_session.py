@@ -9,9 +9,9 @@ ticket.
                                 ▲────────────── handshake ────────┘
 
 Each carrier belongs to a relay session, and data flows only while that session exists. When the session ends, the
-carrier's connection is closed. The carrier then rejects connections until another session of the same user claims it by
-presenting the ticket. As a result, a client that an administrator disconnects loses access immediately, but a client
-that merely reconnects loses no data.
+carrier's connection is closed. The carrier then rejects connections until another session of the same user claims the
+carrier by presenting the ticket. As a result, a client that an administrator disconnects loses access immediately, but
+a client that merely reconnects loses no data.
 """
 
 from __future__ import annotations

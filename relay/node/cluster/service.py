@@ -227,7 +227,7 @@ class ClusterNodeService(NodeService):
             yield from self.stores.catalogs()
 
     def history(self) -> IHistory:
-        """Return the cluster-wide durable history store. A single-node cluster has no such store."""
+        """Return the cluster-wide durable history store. Do not call this in a single-node cluster, which has none."""
         assert self.stores is not None
         return self.stores.history
 

@@ -1,7 +1,8 @@
 """Connects to the Teleport and erpc servers in ``teleport_servers``, so that relay can forward calls to them.
 
-Each connection is a session that registers the server's procedures. The core therefore balances calls among the
-servers that are connected, and applies its usual deadlines and limits.
+Teleport and its successor, erpc, are third-party RPC frameworks for Go. Each connection is a session that registers the
+server's procedures. The core therefore balances calls among the servers that are connected, and applies its usual
+deadlines and limits.
 """
 
 from __future__ import annotations

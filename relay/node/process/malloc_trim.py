@@ -44,7 +44,8 @@ of its memory has been freed.
 def tune_malloc() -> None:
     """Make threads that start from now on share at most ``HEAPS`` arenas, and set glibc's thresholds.
 
-    Fewer arenas retain less memory, because trimming cannot shrink the top of a thread's arena.
+    Trimming cannot release the free space at the top of a thread's arena. Each additional arena therefore holds on to
+    some unused memory, which is why their number is limited.
     """
     library = ctypes.CDLL(None)
     if not hasattr(library, "malloc_trim"):

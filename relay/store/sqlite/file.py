@@ -192,9 +192,9 @@ class StoreFile:
 def _checkpoint_wal(connection: sqlite3.Connection, path: str) -> bool:
     """Checkpoint and sync the previous run's WAL before serving any data. Return whether that completed.
 
-    A killed process leaves commits that exist only in the page cache. Syncing them is not enough, because if an earlier
-    sync failed, the next one may report success without writing anything. The checkpoint avoids that problem by writing
-    the commits again, this time to the main file.
+    A killed process can leave commits in the WAL that are only in the kernel's page cache, and not yet on disk. Syncing
+    the WAL is not enough: after a failed sync, the next sync may report success without writing anything. The
+    checkpoint avoids that problem by writing the commits again, this time to the main file.
     """
     try:
         busy: int = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]

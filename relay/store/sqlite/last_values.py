@@ -75,9 +75,10 @@ class ReplicaLastValues(SqliteLastValues):
     """The last values in a Raft replica."""
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Accept the values that this node considers expired, and do nothing with them.
+        """Ignore ``batch``, and report success.
 
-        A replica deletes expired values according to the time recorded in its Raft log, not this node's clock.
+        In a cluster, ``batch`` holds only values that have expired by this node's clock. They are not deleted here,
+        because a replica deletes expired values according to the time recorded in its Raft log.
         """
         done(None)
 

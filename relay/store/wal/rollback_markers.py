@@ -2,8 +2,8 @@
 
 A node that has forgotten a vote or an acknowledged entry must not rejoin the cluster. If it did, two leaders could be
 elected, and committed data could be lost. Once a second, the node therefore records in a *marker* file how far the log
-has been synced (see ``relay.store.rollback_markers``). It takes that position from the log's hint file. A log that is
-older than its marker is rejected.
+has been synced (see ``relay.store.rollback_markers``). The node reads that position from the *hint file*, a small file
+in which the log records its own progress. A log that is older than its marker is rejected.
 
 The marker also shows if the whole directory was copied. Such a copy might be out of date, but the directory might
 equally well just have been moved. The node therefore only logs a warning in that case.

@@ -4,7 +4,7 @@ Creating a segment writes 64 MiB of zeros, which would stall the writer for a te
 is done in a separate thread.
 
 Neither thread touches the Raft groups' storage objects. The writer thread passes each finished batch to the reactor
-thread, which updates them.
+thread, which updates the storage objects.
 """
 
 from __future__ import annotations

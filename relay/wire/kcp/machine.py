@@ -1,9 +1,11 @@
 """The KCP state machine: sequence numbers, acknowledgements, retransmission and windows.
 
-    send ─▶ queue ─▶ in flight ──flush──▶ payloads          payloads ──input──▶ early ─▶ ready ─▶ receive
-                        │    ▲                                          │
-                        └────┘ time-out, fast or early                 └─▶ acks ──flush──▶ payloads
-                               retransmission
+``send`` queues outgoing data as segments. ``flush`` returns them in payloads, and they are then in flight until they
+are acknowledged. A segment is sent again after a timeout, or sooner if the peer acknowledges later segments (fast or
+early retransmission).
+
+``input`` processes an incoming payload. Its segments wait in ``early`` until they are in order, and then in ``ready``
+until ``receive`` returns them. The next ``flush`` sends their acknowledgements (acks).
 
 ``now`` is monotonic time in milliseconds. A payload is the content of one datagram, before error correction and
 encryption. Call ``flush`` after ``input`` or ``send``, and when ``next_timer`` is due. An idle session needs no timer,

@@ -1,9 +1,9 @@
 """Replaces the state of a damaged or diverged replica with a copy from a healthy replica.
 
-::
-
-    the state machine reports damage ─▶ it applies nothing, and its node gives up the leadership
-        ─▶ REBUILD to one voter after another ─▶ an ordinary snapshot transfer ─▶ applying resumes after the copy
+1. The state machine reports damage, and stops applying entries. If its node is the leader, it gives up the leadership.
+2. The replica requests a copy with a REBUILD frame, trying one voter after another.
+3. The copy arrives as an ordinary snapshot transfer.
+4. The state machine resumes with the first entry that the copy does not include.
 
 Usually only the state machine is damaged. The log is intact, so the replica continues to vote and to append entries
 while it waits for the copy. A replica has diverged if its committed entries differ from the leader's

@@ -2,18 +2,17 @@
 
 A direct link may be missing because it has failed, or because both nodes are *leaves*, which link only to hub nodes.
 
-::
-
-    PeerNodes ── send ─▶ router ── unchanged ───────────────────────────────▶ the direct link
-                            └───── PASSED: path, way, number ─▶ one or two other nodes ─▶ its router ─▶ PeerNodes
+The router sits between the links and ``PeerNodes``, the layer that tracks the other nodes. A frame for a direct link is
+sent unchanged. Any other frame is wrapped in a PASSED frame, which adds the path, the *way* (see below) and a sequence
+number. One or two other nodes forward it, and the destination's router unwraps it.
 
 A *way* is a virtual link over one path. It has the guarantees of a real link: frames arrive in order, and if one frame
 is lost, all later frames are lost too. To ensure this, forwarded frames are numbered. When the receiver sees a gap in
 the numbers, it drops all further frames and asks the sender to start a new way. The receiver accepts frames only from
 the sender's newest way.
 
-To ``PeerNodes``, a change of path looks like a lost link followed by a reconnect. A path is therefore kept for as long
-as it is good enough.
+To ``PeerNodes``, a change of path looks like a lost link followed by a reconnect. To avoid that disruption, the router
+keeps the current path for as long as it is good enough.
 
 A working direct link is always preferred. Otherwise ``shortest_paths`` picks the cheapest path.
 """
