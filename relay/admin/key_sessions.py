@@ -1,8 +1,8 @@
 """Lets a client, such as the ``relay`` command, open a session with an API key in place of a token.
 
-A session can do things that the HTTP API cannot, such as consuming a queue, so it gives the key's holder additional
-access. For that reason, a key can open a session only on the listeners that are named in its ``session_listeners``
-setting. The session has no user, and it ends when the key is changed or removed.
+With a session, the key's holder can do things that the HTTP API does not offer, such as consuming a queue. For that
+reason, a key can open a session only on the listeners that are named in its ``session_listeners`` setting. The session
+has no user, and it ends when the key is changed or removed.
 """
 
 from __future__ import annotations

@@ -2,7 +2,9 @@
 
 ::
 
-    wrk ─▶ the node, on its own core ═ TLS ═▶ relay expose ─▶ nginx         the other three share the second core
+    wrk ─▶ the node ═ TLS ═▶ relay expose ─▶ nginx
+
+wrk is an HTTP load generator, and frp is another tunnelling tool. The node has one CPU core to itself.
 
 Each result is the median of the rounds. On two cores, the bottleneck is the core that wrk, ``relay expose`` and nginx
 share. The benchmark therefore also reports the throughput divided by the node's CPU time, which estimates what the node

@@ -6,7 +6,7 @@ N is the number of connections. ``window`` and ``rate`` are parameters of the lo
 
     echo           each connection calls the node's ``bench.echo`` handler, with ``window`` calls in flight
     fan-out        one publisher and N subscribers, with ``window`` publications in flight; writes can be batched
-    fan-out-paced  fan-out at ``rate`` publications a second, which is too slow for writes to be batched
+    fan-out-paced  fan-out at ``rate`` publications a second, a rate so low that writes are not batched
     one-to-one     N pairs of users, with ``window`` pushes in flight in total
     rpc            one client calls another through the router, with ``window`` calls in flight
     connect        ``window`` workers open and drop sessions

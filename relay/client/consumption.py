@@ -1,6 +1,6 @@
 """Queue consumers and the messages that they receive.
 
-    driver ──deliver──▶ Consumption ─┬─▶ handler ─▶ ack, or nack if it raises
+    client ──deliver──▶ Consumption ─┬─▶ handler ─▶ ack, or nack if it raises
                                      └─▶ buffer ──▶ async for
 """
 

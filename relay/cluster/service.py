@@ -1,14 +1,12 @@
 """The service that starts and stops clustering on a node: its identity, Raft log, links and Raft groups.
 
-::
+The steps are:
 
-    startService   check that the log belongs to this identity ─▶ start the links
-         │ already bootstrapped, or joining                 │ a founding voter with an empty directory
-         ▼                                                  ▼
-      _begin ◀─────────────────────────────── handshakes with all other founding voters: bootstrapped
-         │ prepare and check the groups; start the threads and ticks; call ``on_started``
-         ▼
-      running ──stopService──▶ transfer leadership ─▶ stop groups, links and threads ─▶ close the log
+1. ``startService`` checks that the Raft log belongs to this node's identity, and starts the links.
+2. If this node is one of the cluster's founding voters, and its data directory is empty, it waits for a handshake
+   with each of the other founding voters. This is called bootstrapping. All other nodes skip this step.
+3. ``_begin`` prepares and checks the Raft groups, starts their threads and ticks, and calls ``on_started``.
+4. At shutdown, ``stopService`` transfers leadership away, stops the groups, links and threads, and closes the log.
 """
 
 from __future__ import annotations
@@ -149,7 +147,8 @@ class ClusterService(Service):
         self.met: dict[int, tuple[str, ...]] = {}
         """The features announced by each node that has completed a handshake with this process.
 
-        Non-voting members that join dynamically are left out, because they never return under the same ID.
+        Non-voting members that join dynamically are left out. They never return under the same ID, so their entries
+        would only accumulate.
         """
         self._port: Any = None
         self._poller: LoopingCall | None = None  # polls for removed nodes

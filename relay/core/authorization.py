@@ -1,11 +1,11 @@
 """The one place that decides whether a client may do something.
 
-    frame, will, HTTP request ─▶ (identity, action, target) ─▶ authorize ─▶ the handler acts on that same target
+    frame, will message or HTTP request ─▶ (identity, action, target) ─▶ authorize ─▶ the handler acts on that target
 
 A target is a kind and a name, such as the queue ``jobs`` or the user ``ann``. To be sure that it acts on the target
 that was checked, a handler determines the target once and passes it to ``authorize``. It must not use any other name
-afterwards. Some requests contain two names, such as a message name and a procedure name. If the receiver may act on
-either name, both are authorized.
+afterwards. Some requests contain two names, such as a message name and a procedure name. If either name could determine
+what the receiver does, both names must be authorized.
 
     authorize, session_may    for a session
     require, is_allowed       for permissions without a session: a login in progress, an API key, an upload
@@ -15,8 +15,8 @@ for its asynchronous reply, so it is consulted before the handler runs, about th
 the frame. If the target is in the message body, ``requests_of`` does not find it, and the handler must call
 ``authorize_async``.
 
-The C fast path reuses earlier results of ``is_allowed``. The fast path is disabled while an external authorizer is
-configured.
+The C fast path (an extension that handles common messages without running Python code) reuses earlier results of
+``is_allowed``. The fast path is disabled while an external authorizer is configured.
 
 No other module may evaluate ``Permissions``; ``test_architecture`` enforces this.
 """
@@ -233,8 +233,9 @@ def is_explicitly_allowed(permissions: Permissions, action: Action, name: str, p
 def pattern_reaches(pattern: str, channel: str) -> bool:
     """Return whether a subscription to ``pattern`` receives the messages of a matching ``channel``.
 
-    This is always true for ordinary channels. MQTT response topics are private, so for those the pattern must contain
-    the topic's secret segment literally.
+    This is always true for ordinary channels. An MQTT response topic is private, and one segment of its name is a
+    secret. A pattern receives that topic's messages only if the pattern spells out the secret instead of matching it
+    with a wildcard.
     """
     return not channel.startswith(RESPONSE_CHANNEL_PREFIX) or pattern.split(".", 2)[:2] == channel.split(".", 2)[:2]
 

@@ -222,7 +222,7 @@ class DialectProtocol:
     wills_change = False
     """Whether the client's will messages (``will_messages``) can change during a connection.
 
-    If so, the protocol calls ``line.changed()`` after each change.
+    If so, the protocol calls ``DialectOutput.changed`` after each change.
     """
     answers_cancel = False
     """Whether the client responds even to a cancelled call. The response may merely confirm the cancellation."""
@@ -257,7 +257,7 @@ class DialectProtocol:
         self.refused: RelayError | None = None
         """The reason the core rejected the client, set just before the goodbye."""
         self.frame_bytes_max = FRAME_BYTES_MAX_AT_FIRST
-        """The frame size limit, which is raised after the first message."""
+        """The frame size limit, which increases after the first message."""
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         """Handle a new connection, and return any messages that the core should get before the client's input.
@@ -294,7 +294,7 @@ class DialectProtocol:
         return None
 
     def challenge(self, question: Any) -> None:
-        """Send an authentication challenge after the hello. Pass the response to ``line.answered``.
+        """Send an authentication challenge after the hello. Pass the response to ``DialectOutput.answered``.
 
         Raises:
             Unsupported: The protocol has no challenges.

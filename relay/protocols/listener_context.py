@@ -146,7 +146,7 @@ class ListenerContext:
         sharers: The number of processes that share the port.
         passage: Hands connections to the worker that must serve them.
         open: The number of open connections.
-        told: The number of connections that are being sent a rejection.
+        told: The number of rejected connections that are still open so that the client can be told why.
         unknown: The number of connections closed because their protocol was not recognized.
         on_refused: Called with the client's address, the origin and the reason when an origin is rejected.
         on_dropped: Records a message that a protocol adapter rejected or dropped. See ``RejectionLog.message``.
@@ -283,7 +283,7 @@ class PendingConnection:
         host, remote: The client's address, as reported by the proxy if there is one.
         channel: Whether the connection uses the secure channel.
         key: The public key with which the client authenticated on that channel.
-        helped: Whether the client has been sent the line of help for people who type into the connection.
+        helped: Whether a help message has been sent because the input looked like text that a person had typed.
         deadline: The timer for the handshake timeout.
         local: Whether the client is on this host.
     """

@@ -38,7 +38,8 @@ SHORT_BYTES_MAX: Final = 255
 MESSAGE_BYTES_MAX: Final = 512 << 20
 """The largest message that RabbitMQ can be configured to allow.
 
-pika closes the connection on a message above its own limit. The broker would redeliver it, and stall the source.
+pika's size limit is set to this value, because pika closes the connection if a message exceeds the limit. The broker
+would redeliver that message after every reconnect, so no later message could be read.
 """
 PERSISTENT: Final = 2
 FRAME_OVERHEAD_BYTES: Final = 20
@@ -54,7 +55,9 @@ QUEUE_ARGUMENTS: Final[dict[str, dict[str, object]]] = {
     "quorum": {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000},
 }
 BUS_QUEUE: Final = {"x-max-length-bytes": 64 << 20}
-"""The arguments of a node's bus queue. They limit its size, so that a stalled node cannot fill the broker.
+"""The arguments of the queue in which a node receives packets from other nodes (see ``Bus``).
+
+They limit the queue's size, so that a stalled node cannot fill the broker.
 
 ``BusTransport`` retransmits any packets that the broker drops.
 """
@@ -269,8 +272,10 @@ class Writer:
     """Publishes persistent messages, using publisher confirms.
 
     A message is marked as mandatory if it is addressed directly to a RabbitMQ queue, or if it comes from one of relay's
-    queues. The broker denies a message by closing the channel. It is then unknown whether the other unconfirmed
-    messages were stored.
+    queues. The broker returns a mandatory message that it cannot route, instead of discarding it.
+
+    The broker denies a message by closing the channel. It is then unknown whether the other unconfirmed messages were
+    stored.
     """
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
@@ -357,7 +362,10 @@ class Writer:
 
 @implementer(IBus)
 class Bus:
-    """A bus on the direct exchange ``GROUP-bus``, with an exclusive queue for each node's connection."""
+    """Carries packets between relay nodes through the direct exchange ``GROUP-bus``.
+
+    Each node's connection has an exclusive queue.
+    """
 
     def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
         self._name = site.shared_name

@@ -90,7 +90,8 @@ class ReconnectingService(Service):
         """Write records, and return a separate result for each. Raises ``BrokerError``.
 
         If the broker rejects a whole batch, the records are retried to find the one at fault. Each request to the
-        broker times out after ``timeout_s``. That timeout restarts for as long as the broker is blocking publishers.
+        broker times out after ``timeout_s``. A broker can announce that it has paused all publishing, for example
+        because it is low on memory. Requests do not time out during such a pause.
 
         Args:
             waiting: Called every ``IDLE_S`` until the write has finished.

@@ -1,13 +1,19 @@
 """The Lua scripts that implement history in Redis. Each call is atomic for all nodes.
 
-Keys::
+The scripts use these keys, in which NUL stands for a zero byte:
 
-    PREFIX:DATABASE:h:REALM NUL CHANNEL    a hash: e epoch, l last offset, b bytes stored, u last used, the
-                                           retention limits, and the last value (ro, rf, rt, rx)
-    … NUL s                                a stream with offsets as IDs: f frame, t time stored, x expiry
-    … NUL EPOCH NUL KEY                    an idempotency key: offset, digest, expiry
-    PREFIX:DATABASE:forgotten              a hash that counts deleted channels, in 256 slots
-    PREFIX:DATABASE:lineage                the first replication ID under which these scripts ran
+- ``PREFIX:DATABASE:h:REALM NUL CHANNEL`` is the channel's key. It is a hash with these fields:
+
+  - ``e``, ``l``, ``b``, ``u``: the epoch, the last offset, the bytes stored, and the time of last use.
+  - ``cm``, ``bm``, ``am``: the retention limits on count, bytes and age.
+  - ``ro``, ``rf``, ``rt``, ``rx``: the offset, frame, time and expiry of the last value (retained message).
+
+- The channel's key followed by ``NUL s`` is a stream of the publications, with their offsets as IDs. Each entry has the
+  fields ``f`` (frame), ``t`` (time stored) and ``x`` (expiry).
+- The channel's key followed by ``NUL EPOCH NUL KEY`` holds the offset, digest and expiry for an idempotency key.
+- ``PREFIX:DATABASE:forgotten`` is a hash of 256 counters. Deleting a channel increments one of them.
+- ``PREFIX:DATABASE:lineage`` holds the replication ID that the Redis server had when these scripts first ran. That ID
+  changes whenever a server restarts or is promoted to primary.
 
 In a Redis Cluster, channels are divided into partitions, and ``PREFIX:DATABASE:{PARTITION}`` takes the place of
 ``PREFIX:DATABASE``. The braces are a hash tag, which puts all keys of a partition in one slot.

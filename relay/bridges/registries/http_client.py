@@ -1,4 +1,7 @@
-"""HTTP clients for registries: an asynchronous one, and a blocking one for use before the reactor starts."""
+"""HTTP clients for service discovery registries, such as Consul.
+
+One client is asynchronous. The other is blocking, for use before the reactor starts.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Client-to-client port forwarding.
 
-The forwarded streams are multiplexed over a peer-to-peer conversation (``docs/guides/peer-to-peer.md``). The node
-relays the conversation at first. It can then switch to a direct path without losing data, so the multiplexer never has
-to reconnect. The caller names the service in the invitation's ``info``.
+The forwarded streams are multiplexed over a peer-to-peer conversation (``docs/guides/peer-to-peer.md``). At first, the
+conversation goes through the node. The two clients can later switch to a direct path without losing data, so the
+multiplexer never has to reconnect. The caller names the service in the invitation's ``info``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Small tables replicated to every node through the key-value store, such as user memberships and revoked tokens.
 
-    put(table, name, value)  ─▶ committed by a majority ─▶ ``changed(value, before)`` on every node, including this
+    put(table, name, value)  ─▶ committed by a majority ─▶ ``changed(value, before)`` on this node and all others
     want(table, name, value) ─▶ written in the background, and retried until it succeeds
 
 A node that was offline gets the changes when it catches up. The name of a row can be long, so its key in the store is a
@@ -29,7 +29,7 @@ from relay.interfaces.cluster import ISharedTables
 log = Logger(namespace="relay.cluster.shared")
 
 PREFIX: Final = "relay.shared."
-"""The key prefix. It has no leading $, because such keys are reserved for the state machine."""
+"""The key prefix. It must not start with $, because keys that start with $ are reserved for the state machine."""
 RETRY_S: Final = 1.0
 """The delay between attempts of a background write."""
 WANTED_MAX: Final = 100_000

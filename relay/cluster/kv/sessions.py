@@ -1,10 +1,8 @@
 """Client sessions, which ensure that a retried command is applied only once (Raft thesis, section 6.3).
 
-    discarded  ──── floor ────  result stored, or not seen yet  ───▶ seq
-
-A client gives each command a sequence number (``seq``). The session stores the command's result until the client
-acknowledges it in a later command. If the client repeats a command whose result is still stored, it receives that
-result again.
+A client gives each command a sequence number (``seq``). The session stores the command's result until a later command
+acknowledges that the client has received the result. If the client repeats a command whose result is still stored, it
+receives that result again.
 
 ``floor`` is the highest sequence number that the client has acknowledged. A command with that number or a lower one is
 rejected, because it may already have been applied and its result is gone. Sessions are included in snapshots.

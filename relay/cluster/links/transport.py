@@ -5,13 +5,15 @@ Two nodes that dial each other at the same time therefore never create a redunda
 attempt to dial it again also shows whether the peer is alive::
 
     waiting ──time──▶ dialling ──connected──▶ handshake ──────▶ up ──lost──▶ dialling at once ──failed──▶ unreachable
-       ▲                 │ failed                  │ refused     │ ended, or lost within ``LIVED_S`` again       │
+       ▲                 │ failed                  │ refused     │ protocol error, or a second early break       │
        └─────────────────┴─────────────────────────┴─────────────┴───────────────────────────────────────────────┘
 
 The delay between attempts doubles from ``retry_s_min`` to ``retry_s_max``, with jitter. It is reset once a link has
-lasted ``LIVED_S`` seconds. The first link that breaks sooner than that is still redialled immediately, so that a node
-that dies just after starting is detected quickly. If the replacement link also breaks early, further attempts are
-delayed. Without this delay, a network that breaks every link would cause constant handshakes.
+lasted ``LIVED_S`` seconds.
+
+A link breaks *early* if it lasts less than ``LIVED_S`` seconds. After one early break, the node is still redialled
+immediately, so that a node that dies just after starting is detected quickly. After two early breaks in a row, further
+attempts are delayed. Without this delay, a network that breaks every link would cause constant handshakes.
 
 A node that is not in the configuration may connect if it knows the secret. It is treated as a node that is joining the
 cluster, and is dialled at the address in its hello (its first handshake message). A removed node (see

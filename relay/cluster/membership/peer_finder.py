@@ -1,10 +1,12 @@
 """Creates and removes links to nodes that are discovered at run time instead of being configured.
 
-::
+This node dials another node in three cases:
 
-    registry ─ address ─▶ probe ─ node ID ──────▶ dialler ─▶ link
-    a node that connects by itself ─ its address ─▶ │  └─ absent for ``forget_s`` ─▶ removed
-    a hub that another node advertises ───────────▶ │
+- A registry (a service discovery mechanism) reports an address. The address is first probed to learn the node's ID.
+- The other node connects to this one, and so reveals its address.
+- A peer advertises the other node as a hub (see below).
+
+Dialling stops once the other node has been absent for ``forget_s`` seconds.
 
 As long as there are at most ``direct_max`` nodes, each node connects to every other node, forming a full mesh. Beyond
 that size, a new node connects only to the hubs, provided that there are any. A hub is a node that always connects to

@@ -3,8 +3,9 @@
 Each peer announces these things, which are called its *interest*, in HAVE records (see ``codec``). This module stores
 the announcements and does no I/O. A set of nodes is represented as a bitmask, with one bit for each peer.
 
-When a peer is lost, or starts to resend all of its interest, ``sweep`` removes its old entries in small steps. Until it
-has finished, some messages may be sent to a node that does not need them. That wastes bandwidth but does no other harm.
+When a peer is lost, or starts to resend all of its interest, ``sweep`` removes its old entries in small steps. Until
+the sweep has finished, some messages may be sent to a node that does not need them. That wastes bandwidth but does no
+other harm.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class RealmDirectory:
         self.groups: PatternTable[tuple[str, int]] = PatternTable()
         """The shared subscriptions on other nodes, by pattern.
 
-        Each value holds the subscription's name, and a one-bit mask for a node that has subscribers.
+        Each value is a pair: the subscription's name, and the bit of one node on which it has subscribers.
         """
         self.watchers = NameIndex()
         self.occupied: ShardedBitmaskDict[str] = ShardedBitmaskDict()

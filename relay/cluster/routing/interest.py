@@ -114,8 +114,8 @@ class LocalInterest:
 class InterestCursor:
     """Tracks how much of this node's interest has been sent to one peer.
 
-    The peer supplies ``boot`` and ``version`` to say what it already knows: the interest of the process run ``boot``,
-    up to that version.
+    The peer supplies ``boot`` and ``version`` to say what it already knows. ``boot`` identifies the run of this node's
+    process that the peer's copy came from, and ``version`` is the version of that copy.
     """
 
     __slots__ = ("_all", "_begun", "_interest", "told")

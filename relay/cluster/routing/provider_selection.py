@@ -68,7 +68,7 @@ class ProviderSelector:
         return policy_of(there) if there else ""
 
     def prevails(self, realm: str, name: str) -> bool:
-        """Return whether a node with a higher number provides the procedure with the key ``name``."""
+        """Return whether a node with a higher number than this node provides the procedure whose key is ``name``."""
         table = self._directory.places.get(realm)
         there = 0 if table is None else sum(self._usable(table, name, 0))
         return any(each.node > self._node for each in self._peers.of(there))

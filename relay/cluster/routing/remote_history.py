@@ -33,7 +33,7 @@ Row = tuple[str, str, bytes, int, Retention, int, str, int, bool, int]
 Stored = tuple[int, str, bool, Error | None]
 """The result of one append: offset, epoch, whether it was a duplicate, and the error."""
 Told = tuple[str, str, str, Publication]
-"""Realm, channel, epoch and publication."""
+"""A stored publication as it is sent to other workers: (realm, channel, epoch, publication)."""
 
 
 class PageRow(NamedTuple):
@@ -72,8 +72,8 @@ class RemoteHistory:
     Args:
         kind: Identifies the history on worker 0.
         version: Returns the number of this worker's latest subscription change. Worker 0 serves a read only
-            after it has received that change. Otherwise it might not forward a publication that is stored just
-            after the read.
+            after it has received that change. Otherwise a publication that is stored just after the read could
+            be missed: the read would not include it, and worker 0 would not yet know that it must forward it.
     """
 
     def __init__(self, kind: str, work: InternalRpc, version: Callable[[], int]) -> None:

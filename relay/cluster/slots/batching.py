@@ -2,7 +2,7 @@
 
 If two batches write to the same Raft group, their results are reported in the order in which the batches were sent. For
 example, suppose that the first batch writes to groups 2 and 3, and the second only to group 2. If group 3 is slow, the
-second batch waits for it too.
+result of the second batch is delayed too, until the first batch has finished.
 
 The order matters because queue messages and the events of shared subscriptions are delivered in the order in which
 these results are reported.

@@ -2,8 +2,8 @@
 
 All groups share one log, which deletes its segments oldest first. A segment can be deleted only after every group with
 entries in it has taken a snapshot, and a group takes snapshots only when it gets new entries. An idle group would
-therefore prevent its segment, and all later segments, from ever being deleted. ``make_room`` appends a no-op entry to
-such a group and then takes a snapshot.
+therefore prevent the deletion of a segment that holds its entries, and of all later segments. ``make_room`` appends a
+no-op entry to such a group and then takes a snapshot.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
 from relay.interfaces.slot_commands import PurgeChannel, appends_of
 
 ROW_BYTES: Final = 96
-"""The maximum number of bytes that a publication adds to a command, in addition to its frame and its names."""
+"""The maximum overhead in bytes of a publication in a command, not counting the frame, realm name and channel name."""
 FRAME_BYTES: Final = 5
 """The maximum overhead, in bytes, of each frame after the first in a run.
 

@@ -26,7 +26,7 @@ from relay.interfaces.slot_commands import SetLastValues, ValueRow
 from relay.interfaces.storage import ILastValues
 
 ROW_BYTES: Final = 64
-"""The maximum number of bytes that a value adds to a command, in addition to its frame and its names."""
+"""The maximum overhead in bytes of a value in a command, not counting the frame, realm name and channel name."""
 
 log = Logger()
 
@@ -98,8 +98,9 @@ class SlotLastValues:
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
         """Replicate a batch of values.
 
-        Deletions of expired values are not replicated. They are passed only to the local replica, which deletes such
-        values by itself, according to the time in its log.
+        If an entry of ``batch`` deletes a value because that value has expired, the entry goes only to the local
+        replica. It need not be replicated: every replica expires values by itself, using the time recorded in the Raft
+        log.
         """
         if self._early is not None:
             self._early.update({(each.realm, each.channel): each for each in batch})

@@ -65,7 +65,7 @@ class OrphanAdopter:
         adopted: Callable[[StoredSession], object],
     ) -> None:  # fmt: skip
         self.any_held = False
-        """Whether a session has ever been seen in any group."""
+        """Whether a poll has ever found a stored session in any Raft group."""
         self._slots = slots
         self._peers = exchange.peers
         self._clock = clock
@@ -151,7 +151,8 @@ class OrphanAdopter:
     def _adopt(self, slot: SlotGroup, gone: str, numbers: list[int], then: Callable[[], object]) -> None:
         """Propose an adoption, retrying until its outcome is known, so that no session is left without a holder.
 
-        ``then`` is called once, after the first attempt to read the sessions.
+        The adopted sessions are then read from the local replica. The callback ``then`` runs after the first attempt to
+        read them, even if that attempt fails.
         """
         self._adopting.update(numbers)
 

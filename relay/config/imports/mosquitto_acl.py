@@ -1,8 +1,8 @@
 """Converts a Mosquitto ACL file to relay's permissions.
 
 Mosquitto tries a client's own ``topic`` rules first and the ``pattern`` rules afterwards. Within each of these two
-groups, it tries ``deny`` rules first. relay has no deny rules, so a rule that overlaps an earlier ``deny`` is dropped
-and reported.
+groups, it tries ``deny`` rules first. relay has no deny rules. A rule is therefore dropped and reported if it overlaps
+a ``deny`` rule that Mosquitto would try before it.
 """
 
 from __future__ import annotations

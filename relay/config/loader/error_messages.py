@@ -116,9 +116,10 @@ def follows(sentence: str, place: Path) -> bool:
     """Return whether the error message ``sentence`` may have been caused by the placeholder at ``place``.
 
     ``mend`` replaces invalid values with placeholders. The checks that compare several settings may then report errors
-    that the user did not cause. Any error that mentions the placeholder's section is treated as such a side effect. The
-    exception is an error about a listener's address, which is a side effect only if the placeholder replaced that
-    listener's address, port or host.
+    that the user did not cause. Any error that mentions the placeholder's section is treated as such a side effect.
+
+    An error about a listener's address must meet one more condition: the placeholder must have replaced the address,
+    port or host of that listener.
     """
     section = _section(place)
     apart = len(place) > 2 and place[0] == "listeners" and place[2] not in ("address", *PORTS, *HOSTS)

@@ -223,7 +223,10 @@ class RemoteKeys:
         return keys
 
     def _fetched(self) -> Deferred[None]:
-        """Start a request unless one is in flight. Return a Deferred that fires when it ends and never fails."""
+        """Start a request unless one is in flight, and return a Deferred that fires when the request ends.
+
+        The Deferred succeeds even if the request fails.
+        """
         waiter: Deferred[None] = Deferred(self._remove_waiter)
         if self._waiting is not None:
             self._waiting.append(waiter)

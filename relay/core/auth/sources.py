@@ -1,9 +1,9 @@
 """Links each identity to the configuration entry that authenticated it, so that it can be checked again later.
 
-When an authenticator accepts a client, the chain records the entry in ``Identity.source``. This string is called the
-identity's *source*. It depends on the entry's secret, but not on the entry's permissions or its position in the
-configuration. It is therefore the same on every node and after a restart. It becomes invalid only when the entry is
-removed or its secret is replaced.
+When an authenticator accepts a client, a string that identifies the configuration entry is stored in
+``Identity.source``. This string is called the identity's *source*. It depends on the entry's secret, but not on the
+entry's permissions or its position in the configuration. It is therefore the same on every node and after a restart. It
+becomes invalid only when the entry is removed or its secret is replaced.
 
 The credential itself is never kept. Identities from plugins have no source, so they become invalid only by expiring or
 being revoked.

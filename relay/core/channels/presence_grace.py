@@ -30,8 +30,9 @@ Gone = Callable[["AbsentMember"], None]
 def away_for(reason: int) -> float:
     """Convert a close reason to the ``away_s`` argument of ``Presence.left``.
 
-    Returns 0 if the client may return or its session was replaced; this starts a full grace period. Otherwise returns
-    infinity, which skips the grace period.
+    ``away_s`` is the time for which the member counts as having been absent already. It is 0 if the client may
+    reconnect or its session was replaced, so the member gets the whole grace period. Otherwise it is infinity, so the
+    member gets no grace period.
     """
     return 0.0 if reason == kinds.REPLACED or kinds.CLOSE_REASONS.get(reason, ("", False))[1] else math.inf
 

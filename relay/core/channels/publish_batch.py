@@ -1,5 +1,7 @@
 """Stores a batch of durable publications that the C fast path has collected.
 
+The fast path is an extension that handles common messages without running Python code.
+
 A batch consists of consecutive publications from one session to one channel. It is checked, ordered and counted as a
 whole, and is stored as one record (see ``IRunHistory``). Event objects are built only if they are needed, for example
 for delivery to local subscribers. The reference implementation is ``HistoryManager.publish``, which gives the same
@@ -34,7 +36,7 @@ def is_plain(rule: ChannelRule) -> bool:
 
 
 def publish(router: Router, session: Session, name: str, frames: list[bytes], seqs: list[int]) -> None:
-    """Store a batch of encoded events. ``seqs`` holds the seq of each publication.
+    """Store a batch of encoded events. ``seqs`` holds the request number (``seq``) of each publication.
 
     The channel's rule must satisfy ``is_plain``, the session must be allowed to publish, and no hook may apply.
     """

@@ -4,6 +4,8 @@ A consumer *holds* a message from its delivery until the consumer acks or nacks 
 messages at a time (its prefetch limit). Each delivery comes with a *lease*, and the message is redelivered if the lease
 expires. The message still counts against the first consumer's limit until that consumer acks or nacks it. This stops a
 hung consumer from receiving more and more messages.
+
+In a cluster, one node at a time runs a queue: the queue's *leader*. In a *leader change*, another node takes over.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@
 A queue without consumers holds only counters. Its window (the messages in memory) is created for the first consumer.
 The window is discarded once the last consumer has left and no store operation is pending. ``settlement`` handles the
 results of deliveries, and ``loader`` reads from the store.
+
+In a cluster, one node at a time runs a queue: the queue's *leader*. In a *leader change*, another node takes over.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Matchmaking: chooses a room for a session, and the node on which to create a new room.
 
-All join requests for one room class go to one node, which handles them one at a time. Simultaneous players therefore
-fill the same room, and no room name is used twice. The matchmaking node is stateless: it queries all nodes for each
-request, so any other node can replace it. During a network partition, both sides may create a room with the same name.
+All join requests for one room class (one type of game room) go to one node, which handles them one at a time.
+Simultaneous players therefore fill the same room, and no room name is used twice. The matchmaking node is stateless: it
+queries all nodes for each request, so any other node can replace it. During a network partition, both sides may create
+a room with the same name.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ class Matchmaker:
         self._waiting = 0
 
     async def match(self, realm: str, match: MatchRequest) -> Seat:
-        """Find or create a room for a session, and return its seat. Raises ``RelayError``."""
+        """Find or create a room for a session, and return the session's seat (its place in the room).
+
+        Raises ``RelayError``.
+        """
         if self._waiting >= self._hub.config.rooms.joins_waiting_max:
             raise errors.LimitExceeded("too many joins are waiting (rooms.joins_waiting_max)", temporary=True)
         key = realm, match.wish.room.rpartition(".")[0]

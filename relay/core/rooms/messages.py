@@ -1,4 +1,7 @@
-"""The messages that nodes exchange about game rooms: MessagePack requests, and the names of notifications."""
+"""The messages that nodes exchange about game rooms: MessagePack requests, and the names of notifications.
+
+A node's *gateway* connects that node's sessions to rooms on any node. A *seat* is a member's place in a room.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """Load balancing among the providers of a procedure.
 
 All providers of a procedure must register with the same policy, which is one of ``POLICIES``.
+
+A caller can narrow the choice in two ways (see ``sticky_routes``). A call with a *label* goes only to providers that
+registered with that label. A call with an *ordering key* goes to the provider that has bound (claimed) that key, if
+there is one.
 """
 
 from __future__ import annotations

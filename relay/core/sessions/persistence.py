@@ -5,9 +5,9 @@
     during the write:             output to those sessions, and replies to publishers, are held back
     after the write:              the output is released
 
-Anything that a client has received is therefore already on disk. After a crash, no delivery that a client has seen is
-started again as a new message. Nothing is lost either, because a publisher whose message was not stored has received no
-reply, and retries.
+Anything that a client has received is therefore already on disk. After a crash, a message that the client has already
+received may be retransmitted, but it is never presented as a new message. Nothing is lost either, because a publisher
+whose message was not stored has received no reply, and retries.
 
 If the write fails, the output is released anyway and the session continues in memory. The exception is a cluster in
 which another node could restore the session from the outdated stored copy. The client is then disconnected (see
@@ -92,7 +92,10 @@ class PersistedState(msgspec.Struct, array_like=True):
 
 
 def credential_of(identity: Identity) -> dict[str, Any]:
-    """Return the value of ``PersistedState.credential``. ``extra`` is left out, since only the welcome needs it."""
+    """Return the value of ``PersistedState.credential``.
+
+    ``Identity.extra`` is left out, because it is needed only for the handshake response (the welcome).
+    """
     return IdentityRecord.of(identity).said | {"extra": None}
 
 

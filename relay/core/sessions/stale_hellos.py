@@ -44,8 +44,9 @@ def is_stale_resume(hub: Hub, peer: IPeer, wanted: Resume) -> bool:
 def endangers_device(hub: Hub, peer: IPeer, identity: Identity, hello: Hello) -> bool:
     """Return whether a hello is stale and could replace a connected session of the same device.
 
-    A client may send a hello and a few messages and then close without waiting, so a closed connection alone is no
-    reason to reject it.
+    Some clients send a hello and a few messages, and then close the connection without waiting for a reply. Their
+    messages should still be handled. A hello for a new session is therefore not rejected merely because its connection
+    is closed.
     """
     device = identity.device or hello.device
     if not device or not (identity.user or isinstance(hello, Login)):

@@ -1,4 +1,7 @@
-"""Maps Centrifuge's connection info and channel info to relay's single presence ``info`` value.
+"""Maps the client information of the Centrifuge protocol to relay's presence ``info`` value.
+
+Centrifuge describes a subscriber with two values: ``conn_info`` for its connection, and ``chan_info`` for one channel.
+relay stores both in a single value:
 
     relay's ``info``                          ``conn_info``    ``chan_info``
     {"n": 1}                                  {"n": 1}

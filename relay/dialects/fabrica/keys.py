@@ -1,4 +1,4 @@
-"""Key loading and AES-GCM encryption for Janus.
+"""Key loading and AES-GCM encryption for the protocol of Janus, the gateway of the Fabrica Net framework.
 
 An encrypted frame consists of a 12-byte nonce, the ciphertext and a 16-byte tag.
 """

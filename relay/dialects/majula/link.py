@@ -1,14 +1,16 @@
 """A connection to a neighbouring Majula node, inbound or outbound.
 
-This module reassembles fragmented messages and handles the registration, the signed message that opens a link.
+Majula is a third-party system whose nodes form a network that relay can join. This module reassembles fragmented
+messages and handles the registration, the signed message that opens a link.
 
     bytes ─▶ fragments ─▶ Frame ─▶ Network.check (first message) or Network.receive (all others)
 
 The core treats a link as a session that has no permissions, so the usual connection limits, send buffer and timeouts
 apply to it. The link's messages are interpreted by the ``LinkHost``, which all links in a process share.
 
-Anyone who obtains a recent registration can replay it to a node that has not seen it yet, and so pose as its sender. On
-an inbound link, relay therefore sends its own registration only after it has received a valid one from the peer.
+Anyone who obtains a recent registration can replay it to a node that has not seen it yet, and so pose as its sender. A
+stranger must not be able to obtain relay's registration just by connecting. On an inbound link, relay therefore sends
+its registration only after it has received a valid one from the peer.
 
 An admitted link carries the traffic of many clients, so an unusable message is dropped without closing the link.
 

@@ -260,7 +260,7 @@ class Network:
     def _meet(self) -> None:
         """Create a session for each reachable node.
 
-        ``_find`` cannot do this itself, because the core may call it in the middle of another operation.
+        ``_find`` cannot do this itself, because the core may trigger ``_find`` in the middle of another operation.
         """
         for node in self.routes.hops:
             member = self._member(node)
@@ -270,9 +270,9 @@ class Network:
     def _beat(self, links: list[MajulaLinkProtocol]) -> None:
         """Send a cost request and a heartbeat on each link.
 
-        A heartbeat normally lists the known links. A Majula node that learns of a node that it cannot reach searches
-        for a route forever. The neighbour cannot reach any node through relay until it has added this link to its own
-        routing table, so until then it is sent empty heartbeats.
+        A heartbeat normally lists the known links. However, a neighbour gets empty heartbeats until it has added its
+        link with relay to its routing table. Before that, the neighbour could not reach the nodes in the list, and
+        Majula would search forever for a route to them.
         """
         unix_s, now_s = self.home.setting.wall(), self.home.now()
         known = self.routes.told(next(self._versions), rfc3339(unix_s), now_s)

@@ -4,6 +4,8 @@
     exact     ``a.b``                                             ``a.b``
     prefix    ``a.fo``, which also matches ``a.foo``              ``a.**``, filtered by the prefix
     wildcard  ``a..c``, where the empty component matches any     ``a.*.c``
+
+"The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Chooses hole punching methods for a pair of NAT types, and ranks them by their past success.
 
+Hole punching opens a direct path between two clients that are behind NATs: the caller and the callee. The methods are:
+
     dial              Both sides send to each other's known addresses. All other methods do this too.
     predict           If one side's NAT assigns ports in regular steps, the other side also sends to the next ports.
     birthday-caller   The caller opens many ports, and the callee probes random ports until it hits one.

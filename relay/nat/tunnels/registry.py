@@ -1,8 +1,8 @@
 """Tracks open tunnels, and enforces permissions, quotas and name ownership.
 
 A name or HTTP host belongs to one user for as long as one of that user's tunnels uses it. If another client of the same
-user requests the name, that client takes it over. If the tunnels request load balancing (``balance``), the two clients
-share the name instead. In both cases, open streams are not affected.
+user requests the name, the new client takes the name over. If the tunnels request load balancing (``balance``), the two
+clients share the name instead. In both cases, open streams are not affected.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ NAME_BYTES: Final = 5
 """The number of random bytes in a generated tunnel name, which is enough to make the name unguessable."""
 
 MakeIngress = Callable[[TunnelEndpoint, Iterable[int]], Ingress]
-"""Creates an endpoint's ingress. Raises ``RelayError``.
+"""Creates an ingress: the port or proxy route at which external clients reach a tunnel. Raises ``RelayError``.
 
 An ingress that needs a port listens on the first of the given ports that is free.
 """
@@ -130,8 +130,9 @@ class TunnelRegistry:
     def subdomain(self, session: Session, host: str) -> str:
         """Return the part of ``host`` that precedes the tunnel domain.
 
-        The client needs the ``expose`` permission for that name. Return "" if the host is outside the tunnel domain or
-        is listed in a quota. For those hosts, the quotas decide who may use them.
+        The client needs the ``expose`` permission for that name. Return "" if the host is outside the tunnel domain, or
+        if a quota (the configured limits for a set of users) lists it. In both cases, the quotas decide who may use the
+        host.
         """
         quota = self.accounts.of(session.identity, self._wheel.clock.seconds()).quota
         subdomain = host.removesuffix(f".{self.accounts.config.domain}")

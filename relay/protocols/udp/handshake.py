@@ -6,7 +6,11 @@ hello ─ no valid cookie ─▶ retry                      no state is stored
                                    └─ secure channel: finish ─▶ a peer
 
 The client starts with a hello. The server answers with a retry packet that contains a cookie, and the client repeats
-its hello with that cookie. This proves that the client receives datagrams at its source address.
+its hello with that cookie. This proves that the client receives datagrams at its source address. The server then sends
+an accept packet.
+
+If the client asked for the secure channel (relay's alternative to TLS), it must also send a finish packet, which
+completes the key exchange.
 """
 
 from __future__ import annotations

@@ -36,8 +36,8 @@ class IdempotencyCache:
     def find(self, owner: int, key: str, window_ms: int) -> tuple[int, int] | None:
         """Return the position and digest stored under ``key``, or None if the key is unknown or has expired.
 
-        ``window_ms`` is the time for which keys are currently remembered (the idempotency window). The key is assumed
-        to have been stored with the same window.
+        ``window_ms`` is the time for which keys are currently remembered (the idempotency window). The cache records
+        each key's expiry time but not its window, so the expiry check assumes that the window has not changed.
         """
         place, until_ms, digest = self._found.get((owner, key), (0, 0, 0))
         # Fast path: a new key.

@@ -14,7 +14,7 @@ node compares the file with its markers::
 
 A rollback loses the data that was stored after the copy was made, so the offsets and message numbers of that data could
 be assigned again. Clients must not mistake the new messages for ones that they have already seen. :func:`reset_epochs`
-therefore gives every channel a new epoch, and makes queue message numbers skip ahead.
+therefore gives every channel a new epoch (the ID of its history), and makes queue message numbers skip ahead.
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ A packet's group and index are divmod(seqid, k + m). The part of a packet from o
 Parity is computed over the shards with a Reed-Solomon code, after padding the shorter ones with zeros. Any k shards of
 a group are enough to recover the others.
 
-A KCP payload without FEC has its command (81-84) at offset 4 and a fragment number at offset 5. The u16 at offset 4
-therefore distinguishes the two formats. Source: xtaci/kcp-go ``fec.go``.
+A KCP payload without FEC has its command (81-84) at offset 4 and a fragment number at offset 5. No command equals an
+FEC type, so the u16 at offset 4 distinguishes the two formats. Source: xtaci/kcp-go ``fec.go``.
 
 The decoder infers k and m from the incoming packets, regardless of this side's own settings.
 """
@@ -178,8 +178,8 @@ class FecDecoder:
         """Infer k and m, the numbers of data and parity packets per group, from the packets seen so far.
 
         This needs one complete group, together with the parity packet before it and the data packet after it. A sender
-        may omit a group's parity packets, but it then skips their numbers too. Two consecutive groups are therefore
-        never mistaken for one.
+        may omit a group's parity packets, so that the data packets of two groups follow each other directly. They are
+        not mistaken for one large group, because the omitted packets leave a gap in the packet numbers.
         """
         pulses = self._pulses
         assert pulses is not None

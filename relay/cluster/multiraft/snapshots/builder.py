@@ -30,7 +30,7 @@ LOG_SHARE: Final = 8
 """Determines how often a file-backed group takes a snapshot.
 
 With a value of 8, it takes one whenever the log has grown by an eighth of the size of the state file. The log then
-stays between an eighth and a quarter of that size, so a node that was down briefly can catch up from it.
+stays between an eighth and a quarter of that size, so a node that was down briefly can catch up from the log.
 """
 
 
@@ -115,7 +115,8 @@ class SnapshotBuilder:
     def to_send(self) -> Snapshot:
         """Return the newest snapshot, to be sent to another member.
 
-        If a member has joined since that snapshot was taken, start taking a new snapshot and raise SnapshotUnavailable.
+        The snapshot must list all current members. If a member has joined since it was taken, or if there is no
+        snapshot, start taking a new one and raise SnapshotUnavailable.
         """
         available = self.available
         members = self._replica.raw.raft.progress

@@ -92,9 +92,9 @@ class MigrationManager:
     def share(self, catch_up: Callable[[CaughtUp], object]) -> None:
         """Set the function that waits for this node to catch up with the histories that all nodes share.
 
-        This node has caught up once it has delivered every publication that any node had delivered when ``catch_up``
-        was called. ``catch_up`` then calls its callback with True. If it cannot confirm within a short time that the
-        node has caught up, it calls the callback with False.
+        The function is called as ``catch_up(done)``. It calls ``done(True)`` once this node has delivered every
+        publication that any node had delivered at the time of the call. If that cannot be confirmed within a short
+        time, it calls ``done(False)``.
         """
         self._catch_up = catch_up
 
@@ -240,7 +240,7 @@ class MigrationManager:
 
         - The number of disconnected sessions has grown by at least ``moving_sessions_max`` since ``jam`` was called.
 
-        - A migration is in progress. If none is, the clients are simply not reconnecting.
+        - A migration is in progress. Otherwise the sessions are waiting for their clients, not for a migration.
         """
 
         def away() -> int:

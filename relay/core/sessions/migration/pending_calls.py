@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 LINGER_S: Final = 5.0
 """The minimum time for which the old node forwards replies to a session that has left.
 
-A reply can be this late if the request is waiting for nodes that do not respond.
+A request that the session made before it left may be waiting for nodes that do not respond. The reply to that request
+can then take several seconds.
 """
 
 Tell = Callable[[Message], object]
@@ -141,7 +142,8 @@ class PreviousNode:
     def rest(self) -> None:
         """Let the old node forget the session once no forwarded calls remain.
 
-        This is needed in case the old node's final reply was lost.
+        The old node normally ends the migration by itself, with a final reply. This method is the fallback for when
+        that reply is lost.
         """
         if self.session is not None and not self.lost and self._left():
             self.session.hub.wheel.after(LINGER_S, self.rest)

@@ -1,9 +1,9 @@
 """Continues a migrated session's history subscriptions exactly where its old node stopped.
 
 When all nodes share a channel's history, each node delivers the events at its own pace. The new node may therefore be
-ahead of the old node or behind it. The old node reports the *position* of each subscription: the epoch and offset of
-the last event sent. The new node skips the events that the session already has, and reads any missing events from the
-history (``relay.core.channels.continuity``).
+ahead of the old node or behind it. The old node reports the *position* of each subscription: the epoch (the history's
+ID) and the offset (the sequence number) of the last event sent. The new node skips the events that the session already
+has, and reads any missing events from the history (``relay.core.channels.continuity``).
 """
 
 from __future__ import annotations

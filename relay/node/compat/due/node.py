@@ -1,6 +1,7 @@
 """Runs relay as a node (a back-end server) in a cluster of the "due" game server framework.
 
-Clients connect to due's gateways, called gates. Each client appears in the core as a connection without a socket.
+Clients connect to due's gateways, called gates. To relay's core (``relay.core``, which manages sessions and routes
+messages), each client looks like a connection without a socket.
 
 A gate sends ``trigger`` requests for connection events, and ``deliver`` requests for client frames. Both go through a
 ``RemoteClient`` to a ``DueProtocol``. In the other direction, this node sends the gate:

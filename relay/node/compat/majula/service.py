@@ -1,4 +1,8 @@
-"""The service that runs relay as a Majula node. See docs/integrations/majula.md."""
+"""The service that runs relay as a node of Majula, a third-party network. See docs/integrations/majula.md.
+
+Majula's *dynamic proxy* forwards the HTTP requests for certain URL paths to servers that are reached through other
+Majula nodes (see ``path_maps``).
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,9 @@ THREADS_MAX: Final = 2
 
 
 class MajulaService(NodeService):
-    """Owns the Majula network, its dialled links and its streams. Listeners find it in ``AdmissionService.common``.
+    """Owns the Majula network, its dialled links and its streams.
+
+    Listeners find the network in ``AdmissionService.common``.
 
     Attributes:
         maps: The dynamic proxy, or None until it is first used.

@@ -194,7 +194,10 @@ class ProxyRuntime:
             raise errors.ConfigError(str(error)) from None
 
     def _missing_links(self, table: Table) -> Iterator[str]:
-        """If Majula was not enabled at start-up, yield an error for each pool that has a backend behind a Majula node.
+        """Yield an error for each pool that needs Majula, if Majula was not enabled at start-up.
+
+        Majula is a third-party network of nodes that relay can join. A pool needs Majula if one of its backends is
+        reached through a node of that network.
         """
         for index, pool in enumerate(table.pools):
             if not self._has_links and any(each.address.startswith(MAJULA_NODE) for each in pool.backends):

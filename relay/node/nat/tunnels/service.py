@@ -1,4 +1,7 @@
-"""The tunnel service, with its admin operations and metrics. The runtime is loaded only if tunnels are configured."""
+"""The tunnel service, with its admin operations and metrics.
+
+``TunnelRuntime`` (the runtime) does the actual work. It is imported only if tunnels are configured.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +71,11 @@ class TunnelService(NodeService):
             self.made.registry.sweep(self._node[CoreService].hub.wall())
 
     def drain(self) -> Deferred[None] | None:
-        """Let open streams finish, now that the clients have been disconnected."""
+        """Give open streams up to ``drain_s`` seconds to finish.
+
+        The clients' sessions have already been disconnected. The streams still work, because they use separate tunnel
+        connections.
+        """
         return None if self.made is None else Deferred.fromCoroutine(self.made.drain())
 
     def stopService(self) -> None:

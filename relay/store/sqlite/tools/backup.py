@@ -7,8 +7,10 @@
                                                                      as relay.db.replaced
 
 A backup is a single file with no WAL. Its file ID (``lineage``) is 0, so any node that opens the backup as its store
-gives every channel a new epoch (see ``relay.store.sqlite.rollback_markers``). SQLite cannot reset the WAL during the
-copy, so the WAL grows by whatever the node writes meanwhile.
+gives every channel a new epoch. The epoch is the ID of a channel's history, and a new epoch tells clients that their
+offsets no longer apply (see ``relay.store.sqlite.rollback_markers``).
+
+SQLite cannot reset the WAL during the copy, so the WAL grows by whatever the node writes meanwhile.
 """
 
 from __future__ import annotations
