@@ -12,6 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import WRONG_KEY_S
 from relay.admin.monitoring.rejection_log import RejectionLog
+from relay.config import Config
 from relay.config.api import Api
 from relay.config.auth import Permit
 from relay.core.auth import password_pool
@@ -110,9 +111,10 @@ class KeyBeforeBodyTests(ApiCase):
     def begin(self, path, header):
         """Send the headers of a large request, and return the connection and the statuses received so far."""
         keys = self.api.keys
+        cable = cable_api.CableContext(self.dispatcher, keys, Config(), dict)
         talk = Talk(
             *self.api.routes(), *CentrifugoApi(self.dispatcher, keys, 2**21, self.core.hub.wall).routes(),
-            *cable_api.routes(self.dispatcher, keys, 2**21, lambda: True), wheel=self.core.hub.wheel,
+            *cable_api.routes(cable, lambda: True), wheel=self.core.hub.wheel,
         )  # fmt: skip
         talk.transport.feed(f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n{header}\r\n".encode())
         self.core.pass_time(WRONG_KEY_S + 0.2)

@@ -519,7 +519,7 @@ generate(FastPathTests, FAST)
 # --- admin operations -------------------------------------------------------------------------------------------------
 
 ROLES = {
-    "publish": "publish push call broadcast batch",
+    "publish": "publish push enqueue call broadcast batch",
     "read": """
         channel.list channel.show channel.presence channel.history queue.list queue.peek session.list session.show
         user.list user.show procedure.list procedure.show webhook.list cluster.show cluster.status node.show
@@ -546,6 +546,7 @@ MANAGE = AccessRequest("manage", "queue", "jobs")
 NAMED = {
     "publish": ({"channel": "news"}, PUBLISH),
     "push": ({"name": "sum"}, PUSH),
+    "enqueue": ({"queue": "jobs"}, AccessRequest("push", "queue", "jobs")),
     "call": ({"name": "sum"}, CALL),
     "broadcast": ({"channels": ["news"]}, PUBLISH),
     "batch": ({"steps": [{"publish": {"channel": "news"}}]}, PUBLISH),

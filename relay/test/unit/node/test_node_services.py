@@ -100,7 +100,8 @@ class CapabilitiesTests(SynchronousTestCase):
         config = Config(redis=Redis(), cluster=cluster, mesh=Mesh(secret="s"), majula=Majula(token="t"))
         anything: Any = (None,)
         config = replace(config, registry=anything, bus=anything, bridges=anything, rooms=Rooms(classes=("a:B",)))
-        config = replace(config, due_cluster=anything)
+        config = replace(config, due_cluster=anything, teleport_servers=anything)
+        config = replace(config, log=replace(config.log, syslog=anything))
         self.assertEqual(
             rows, [each.__name__ for each in service_classes(config, WorkerIdentity(0, 2, SharedSockets(2)))]
         )
