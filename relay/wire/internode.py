@@ -305,6 +305,8 @@ class QueueRequest(msgspec.Struct, array_like=True, frozen=True):
         away: Whether the consumer's session is disconnected and waiting to be resumed.
         anew: Whether ``held`` lists every message that the consumer holds. If so, the consumer's node forwards no
             further messages until it receives the reply.
+        pipelined: Whether this enqueue was sent while an earlier one from the same node to the same queue was still
+            unanswered.
     """
 
     what: int = FRAME
@@ -314,6 +316,7 @@ class QueueRequest(msgspec.Struct, array_like=True, frozen=True):
     held: tuple[int, ...] = ()
     away: bool = False
     anew: bool = False
+    pipelined: bool = False
 
 
 class DeliveryTally(msgspec.Struct, frozen=True):

@@ -72,8 +72,8 @@ QUEUES: Final = (
     ("unconsumed-keeps-node", "core.queues.cluster.proxy",
      "            consuming.node = 0\n            self.requests.moved",
      "            self.requests.moved"),
-    ("follower-serves", "core.queues.cluster.leader", "        if not self._nodes.leads(realm, ask.queue):\n",
-     "        if not self._nodes.leader(realm, ask.queue):\n"),
+    ("follower-serves", "core.queues.cluster.leader", "        if not self._nodes.leads(realm, queue):\n",
+     "        if not self._nodes.leader(realm, queue):\n"),
     ("stand-ins-of-the-dead-stay", "core.queues.cluster.leader",
      "                each.ending = self._hub.wheel.after(GONE_S, partial(self._update_state, each, "
      "internode.ENDED))\n",

@@ -21,6 +21,7 @@ from relay import errors
 from relay.config.auth import EVERYTHING
 from relay.core.hub import error_message
 from relay.core.permissions import Permissions
+from relay.core.queues.cluster.put_order import BrokenPipelines
 from relay.interfaces.records import QueuePut
 from relay.wire import internode, kinds
 from relay.wire.internode import QueueRequest
@@ -104,6 +105,7 @@ class QueueLeader:
         self._queues = queues
         self._proxies: dict[str, RemoteSessionProxy] = {}
         """Proxies by session ID."""
+        self._broken = BrokenPipelines(hub.wheel)
 
     def asked(self, node: int, realm: str, ask: QueueRequest, message: Message) -> None:
         """Handle a queue request or session state change that ``node`` has forwarded."""
@@ -119,14 +121,12 @@ class QueueLeader:
             elif known is not None:
                 self._update_state(known, ask.what)
             return
-        refuse = partial(self._refuse, node, session, message.seq)
-        if not self._nodes.leads(realm, ask.queue):
-            refuse(errors.Unavailable("this node does not lead the queue"))
+        if message.kind == kinds.PUSH:
+            self._put(node, session, realm, ask, message)
             return
         try:
-            if message.kind == kinds.PUSH:
-                self._put(node, session, realm, ask, message)
-            elif message.kind == kinds.QUEUE_KIND:
+            self._check_leadership(realm, ask.queue)
+            if message.kind == kinds.QUEUE_KIND:
                 asks = _session(RemoteSessionProxy(self._hub, self._nodes, node, realm, sender))
                 self._queues.admin.execute(asks, message, ask.queue)
             else:
@@ -139,7 +139,11 @@ class QueueLeader:
                 finally:
                     self._release(stand_in)
         except errors.RelayError as error:
-            refuse(error)
+            self._refuse(node, session, message.seq, error)
+
+    def _check_leadership(self, realm: str, queue: str) -> None:
+        if not self._nodes.leads(realm, queue):
+            raise errors.Unavailable("this node does not lead the queue")
 
     def _consume(self, session: Any, node: int, ask: QueueRequest, message: Message) -> None:
         session.peer = None if ask.away else CONNECTED
@@ -200,16 +204,27 @@ class QueueLeader:
             self._release(session)
 
     def _put(self, node: int, session: str, realm: str, ask: QueueRequest, message: Message) -> None:
-        number = message.seq
+        number, pipeline = message.seq, (node, realm, ask.queue)
+
+        def failed(error: errors.RelayError) -> None:
+            if isinstance(error, errors.Unavailable):  # the sender retries only these
+                self._broken.add(pipeline)
+            self._refuse(node, session, number, error)
 
         def done(put: QueuePut) -> None:
             if put.error is not None:
-                self._refuse(node, session, number, put.error)
+                failed(put.error)
                 return
             fields = {kinds.OFFSET: put.number, **({kinds.REPEATED: True} if put.repeated else {})}
             self._nodes.tell(node, session, Message(kinds.REPLY, seq=number, fields=fields))
 
-        self._queues.puts.store(realm, ask.queue, message, message.sender, ask.key, done, ask.key_s)
+        try:
+            self._check_leadership(realm, ask.queue)
+            if not self._broken.admit(pipeline, ask.pipelined):
+                raise errors.Unavailable("an earlier message to the queue has to be stored first")
+            self._queues.puts.store(realm, ask.queue, message, message.sender, ask.key, done, ask.key_s)
+        except errors.RelayError as error:
+            failed(error)
 
     def _refuse(self, node: int, session: str, number: int, error: errors.RelayError) -> None:
         self._nodes.tell(node, session, error_message(error, number))

@@ -6,16 +6,29 @@ After a leader change or a failed put, this could reorder messages, so the order
 1. New puts wait until no put is in flight.
 2. The oldest waiting put is sent alone.
 3. When the leader has answered that put, the remaining puts are sent and pipelining resumes.
+
+The sender learns of a failure only after a round trip, by which time later puts may have reached a leader that has
+recovered. The leader therefore rejects a node's pipelined puts from the first failure until step 2.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 if TYPE_CHECKING:
     from relay.core.queues.cluster.requests import PendingRequest
+    from relay.util.timer_wheel import TimerEntry, TimerWheel
+
+BROKEN_S: Final = 30.0
+"""How long a leader remembers a failed put. The sender has stopped retrying the put by then."""
+
+Pipeline = tuple[int, str, str]
+"""Identifies the puts from one node to one queue: the node, the realm and the queue's stored name."""
 
 
 class PutOrder:
@@ -53,7 +66,34 @@ class PutOrder:
         self._sending = True
         try:
             while self.waiting and not self.resting and (not self.in_flight or 0 != leader == self.flows_to):
+                put = self.take()
+                put.ask = msgspec.structs.replace(put.ask, pipelined=self.in_flight > 0)
                 self.in_flight += 1
-                self._send(self.take())
+                self._send(put)
         finally:
             self._sending = False
+
+
+class BrokenPipelines:
+    """The leader's record of the pipelines in which a put has failed, and will be retried by its sender."""
+
+    def __init__(self, wheel: TimerWheel) -> None:
+        self._wheel = wheel
+        self._expiries: dict[Pipeline, TimerEntry] = {}
+
+    def add(self, pipeline: Pipeline) -> None:
+        """Record a failed put."""
+        if pipeline in self._expiries:
+            self._expiries[pipeline].cancel()
+        self._expiries[pipeline] = self._wheel.after(BROKEN_S, partial(self._expiries.pop, pipeline))
+
+    def admit(self, pipeline: Pipeline, pipelined: bool) -> bool:
+        """Return whether a put can be stored without overtaking a failed one.
+
+        A put that was not pipelined is the sender's oldest, so it starts the pipeline again.
+        """
+        if pipeline not in self._expiries:
+            return True
+        if not pipelined:
+            self._expiries.pop(pipeline).cancel()
+        return not pipelined

@@ -142,8 +142,8 @@ class LeaderRequests:
         self._settled_s = 0.0
         """The end of the period after a leader change during which puts are not pipelined straight away.
 
-        During that period, the first put to a queue must be answered before further puts are sent. Otherwise a new
-        leader might reject one put and accept the next, which would reorder them.
+        During that period, the first put to a queue must be answered before further puts are sent. A leader that runs
+        an earlier release ignores ``QueueRequest.pipelined``, so it might reject one put and accept the next.
         """
 
     def __len__(self) -> int:

@@ -248,6 +248,33 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.run(OVER_S)
         self.assertEqual([body for _, body, _ in self.got(self.bob)], [b"1", b"2"])
 
+    def overtaking_put(self, recover) -> None:
+        """Send a put that fails, and a second one after ``recover()`` but before the failure is known. Check both."""
+        self.cluster.slow[1] = []
+        seqs = [self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")]
+        self.cluster.run()
+        recover()
+        seqs.append(self.ann.send(kinds.PUSH, "job", b"2", queue="jobs"))
+        self.cluster.run()
+        self.cluster.arrive(1)
+        self.cluster.run(0.5)
+        self.assertEqual([self.ann.answer(seq).get(kinds.OFFSET) for seq in seqs], [1, 2])
+
+    def test_order_when_the_leader_is_reelected_unnoticed(self):
+        """The leader rejects a put while it is out of office, and gets the next one after it is back."""
+        self.cluster.leader, self.cluster.believed[2] = 0, 1
+        self.overtaking_put(partial(setattr, self.cluster, "leader", 1))
+
+    def test_order_when_the_store_is_briefly_unavailable(self):
+        """The leader's store fails one put, and has recovered when the next one arrives."""
+
+        def fail(batch, done):
+            for each in batch:
+                each.error = Unavailable("no majority")
+            done(batch)
+
+        self.overtaking_put(self.patch(self.cluster.store, "put", fail).restore)
+
     def test_put_again_into_a_full_queue(self):
         """A put that the leader before has stored is not said to be not done, though the next has no room for it."""
         self.cluster = Cluster(3, QueueRule(pattern="**", messages_max=1))
