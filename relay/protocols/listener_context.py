@@ -38,6 +38,7 @@ from relay.protocols.datagram.demux import DatagramDemuxRegistry
 from relay.util.addresses import AddressCounter
 from relay.util.log_throttle import LogThrottle, and_others
 from relay.util.timer_wheel import TimerWheel
+from relay.util.young_objects import young_objects
 
 if TYPE_CHECKING:
     from twisted.protocols.tls import TLSMemoryBIOFactory
@@ -227,6 +228,7 @@ class ListenerContext:
         """Stop counting a closed connection from ``host``."""
         self.open -= 1
         self.addresses.leave(host)
+        young_objects.count_close()
 
     def crowded(self, host: str) -> bool:
         """Return whether ``host`` has reached the per-address limit, including connections still being set up."""

@@ -35,6 +35,7 @@ from relay.core.sessions.session import NOTHING_KEPT, Session, kept_bytes, skip_
 from relay.core.sessions.tokens import TokenIndex
 from relay.core.sessions.welcome import filters_of, welcome
 from relay.core.sessions.wills import Wills
+from relay.util.young_objects import young_objects
 from relay.wire import kinds
 from relay.wire.handshake import Hello, Login, Resume, SubscribeOptions, write
 
@@ -395,6 +396,7 @@ class SessionManager:
         if hub.watch is not None:
             hub.watch.session(session, False)
         hub.metrics.sessions_ended += 1
+        young_objects.count_close()
         log.info(
             "session {id} of {user!r} ends after {seconds:.1f} s: {text}",
             id=session.id, user=session.user, seconds=hub.wall() - session.started_at, text=text,

@@ -12,6 +12,8 @@ import gc
 import sys
 from typing import TYPE_CHECKING, Final
 
+from relay.util.young_objects import young_objects
+
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime
 
@@ -48,15 +50,13 @@ class CollectionScheduler:
         """Exempt the objects created during start-up from collection, and start the periodic checks."""
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS[:2], _NEVER)
+        young_objects.limit = GC_THRESHOLDS[0]
         self._live_blocks = sys.getallocatedblocks()
         self._clock.callLater(CHECK_S, self._check)
 
     def _check(self) -> None:
         self._clock.callLater(CHECK_S, self._check)
-        # Python counts allocations minus deallocations. While as many sessions close as open, that count stays near
-        # zero, and the objects of all new sessions pile up for one long collection.
-        if len(gc.get_objects(0)) > GC_THRESHOLDS[0]:
-            gc.collect(1)
+        young_objects.check()
         # A full collection scans every session. It is a safeguard against cycles in application code, so it is only
         # worth its pause if the heap has grown.
         if gc.get_count()[2] >= GC_THRESHOLDS[2] and sys.getallocatedblocks() >= 2 * self._live_blocks:

@@ -9,6 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.node.process import garbage_collection
 from relay.node.process.garbage_collection import CHECK_S, GC_THRESHOLDS, CollectionScheduler
+from relay.util.young_objects import young_objects
 
 YOUNG_MAX = GC_THRESHOLDS[0]
 
@@ -22,6 +23,7 @@ class CollectionSchedulerTests(SynchronousTestCase):
     def setUp(self):
         self.addCleanup(gc.set_threshold, *gc.get_threshold())
         self.addCleanup(gc.unfreeze)
+        self.patch(young_objects, "limit", 0)
         self.blocks = 1000
         self.patch(sys, "getallocatedblocks", lambda: self.blocks)
         self.clock = Clock()
@@ -41,6 +43,15 @@ class CollectionSchedulerTests(SynchronousTestCase):
             sessions[index] = Cycle.__new__(Cycle)
             if index % 1000 == 0:
                 self.clock.advance(CHECK_S)
+        self.assertLess(len(gc.get_objects(0)) + len(gc.get_objects(1)), 2 * YOUNG_MAX)
+
+    def test_young_objects_do_not_pile_up_within_one_iteration(self):
+        """The same holds when so many sessions close at once that no timer runs in between."""
+        sessions = [Cycle.__new__(Cycle) for _ in range(10 * YOUNG_MAX)]
+        gc.collect(1)
+        for index in range(len(sessions)):
+            sessions[index] = Cycle.__new__(Cycle)
+            young_objects.count_close()
         self.assertLess(len(gc.get_objects(0)) + len(gc.get_objects(1)), 2 * YOUNG_MAX)
 
     def test_full_collection_needs_growth(self):
