@@ -36,37 +36,42 @@ WINDOW_S: Final = 1.0
 KEYS: Final = 6
 HOT_KEYS: Final = 3
 SESSIONS: Final = 12
-PATIENCE: Final = 3  # times that a client with a session of its own tries again
+PATIENCE: Final = 3  # Attempts per write for a client that has its own session.
 BURST_MAX: Final = 12
 BARE: Final = 0.25
-"""Share of the writes."""
+"""The fraction of writes that are made without a session."""
 LEASE_MS: Final = (300, 900, 2500)
 TURNS_S: Final = (0, 1, 6)
-"""Of several groups one at a time is used for so long, while the others are idle, as most groups of a node are; 0: all
-are used at once. In whole windows."""
+"""How long one group is used while the others stay idle, as most of a node's groups do.
+
+Each run picks one value, which is a whole number of windows. 0 uses all groups at once.
+"""
 SURGE: Final = 60
 SURGES: Final = 0.02
-"""Size and share of large bursts."""
+"""The size of a large burst, and the fraction of bursts that are large."""
 POLL_S: Final = 0.01
 LONG: Final = 0.08
 LONG_BYTES_MAX: Final = 1500
-"""Share and size of values that fill messages, windows and segments."""
+"""The fraction and maximum size of long values, which fill up messages, windows and segments."""
 LULLS: Final = 0.005
-"""How often nobody wants anything for so long that groups become quiet: a share of the bursts."""
+"""The fraction of bursts that follow a pause long enough for the groups to become quiescent."""
 
 Value = tuple[bytes, int]
 NEW: Final[Value] = (b"", 0)
 STEPS_MAX: Final = 200_000
-"""Of the search through one key's history."""
+"""The maximum number of steps in the linearizability search of one key's history."""
 
 
 class Undecided(Exception):
-    """The search through a history takes too long."""
+    """The linearizability search exceeded ``STEPS_MAX``."""
 
 
 def key_model(state: Value, operation: Operation) -> Value | None:
-    """A key: value and version. Every answer tells the state before, so it fits one state only; of a write without an
-    answer the argument has the versions that it may have made."""
+    """Apply an operation to a key's ``(value, version)``. Return the new state, or None if that is impossible.
+
+    Every reply contains the previous state, so it fits only one state. For a write without a reply, the last element of
+    the argument lists the versions that it may have created.
+    """
     value, version = state
     if operation.action == "get":
         return state if operation.result == state else None
@@ -82,12 +87,14 @@ def key_model(state: Value, operation: Operation) -> Value | None:
 
 
 def explained(history: list[Operation]) -> bool:
-    """Whether the history of one key is linearizable.
+    """Return whether the history of one key is linearizable.
 
-    A search over all places of all writes without an answer would take for ever. But every answer shows a value and
-    its version, no two writes have the same value, and so the place of a write that was seen is known. A write that
-    nobody saw can only have one of the versions that are not accounted for; if there are none, it did not happen.
-    Raises ``Undecided``.
+    Trying every position for every write without a reply would take too long. However, each reply shows a value and its
+    version, and no two writes have the same value, so the position of any observed write is known. A write that was
+    never observed can only have one of the versions that are unaccounted for. If there are none, it did not happen.
+
+    Raises:
+        Undecided: The search took too many steps.
     """
     at: dict[bytes, int] = {}
     for each in history:
@@ -98,7 +105,7 @@ def explained(history: list[Operation]) -> bool:
             seen.append((each.argument[-1], each.result[1] + 1))
         for value, version in seen:
             if at.setdefault(value, version) != version:
-                return False  # done twice
+                return False  # The write was applied twice.
     gaps = frozenset(range(max(at.values(), default=0))) - set(at.values())
     operations = []
     for each in history:
@@ -127,7 +134,7 @@ def _swapped(operation: Operation) -> bool:
 
 
 class _Call:
-    """An operation under way."""
+    """An operation in flight."""
 
     __slots__ = ("action", "argument", "called", "key", "node")
 
@@ -140,7 +147,7 @@ class _Call:
 
 
 class _Client:
-    """One with a session of its own."""
+    """A client that has its own session."""
 
     __slots__ = ("busy", "group", "seq", "session")
 
@@ -152,7 +159,7 @@ class _Client:
 
 
 class Clients:
-    """All of them. ``rate``: operations a second."""
+    """Generates ``rate`` operations per second, and records the history of each key."""
 
     def __init__(self, world: World, dice: Random, rate: float) -> None:
         self._world = world
@@ -160,24 +167,24 @@ class Clients:
         self._rate = rate
         self._moment = 0
         self._value = 0
-        self._keys: dict[str, int] = {}  # every key that was ever written, and its group
+        self._keys: dict[str, int] = {}  # Maps every key that was ever used to its Raft group.
         self._history: dict[str, list[Operation]] = {}
         self._calls: dict[_Call, None] = {}
-        self._last: dict[str, bytes] = {}  # a value that the key may have
-        self._gates: dict[Deferred[Any], int] = {}  # what waits for an answer of which node
+        self._last: dict[str, bytes] = {}  # A likely current value of each key.
+        self._gates: dict[Deferred[Any], int] = {}  # Maps each pending reply to the node that owes it.
         self._clients = [_Client(group) for group in world.group_numbers for _ in range(SESSIONS)]
         self._turn_s = dice.choice(TURNS_S)
         self.demanded = 0
-        """Operations that had to succeed."""
+        """The number of operations that were required to succeed."""
         self.running = True
         self.hot_until_s = 0.0
-        """Until then few keys are used, so that what one client did is seen by another."""
+        """Until this time only a few keys are used, so that clients observe each other's writes."""
         self.outcomes: Counter[str] = Counter()
 
     # --- the load -------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """The first burst."""
+        """Schedule the first burst of operations."""
         self._next()
 
     def _next(self) -> None:
@@ -214,7 +221,7 @@ class Clients:
             self._operation(node.number, node.keys[group], group, key)
 
     def poll(self, seconds: float) -> None:
-        """Reads of all nodes in turn, one after the other: what many readers ask for comes close together."""
+        """Issue frequent reads on random nodes for ``seconds``, so that many read requests arrive close together."""
         running = [node for node in self._world.nodes.values() if node.groups is not None and node.keys]
         if running and self.running:
             node = self._dice.choice(running)
@@ -227,7 +234,7 @@ class Clients:
         keys.barrier().addErrback(lambda failure: failure.trap(RelayError))
 
     def must_succeed(self, number: int) -> None:
-        """Writes of each group on a node, where nothing stands in their way: one with a session, some without."""
+        """Write to each group through a node once the faults are over: once with a session and three times without."""
         for group, keys in self._world.nodes[number].keys.items():
             for write in (self._write, self._bare, self._bare, self._bare):
                 self._value += 1
@@ -293,7 +300,7 @@ class Clients:
         self._done(call, _before(result))
 
     async def _own(self, client: _Client, number: int, call: _Call, operation: Txn) -> None:
-        """Under a session that is the client's own, at other nodes when one does not know the end."""
+        """Write with the client's own session, retrying on other nodes if the outcome is unknown."""
         unknown = False
         client.seq += 1
         seq = client.seq
@@ -306,7 +313,7 @@ class Clients:
                 result = await self._at(number, command)
             except RelayError as error:
                 unknown = unknown or error.outcome == "unknown"
-                if error.label == "not_found":  # the session ended
+                if error.label == "not_found":  # The session has expired.
                     client.session = client.seq = 0
                     break
                 nodes = [node.number for node in self._world.nodes.values() if client.group in node.keys]
@@ -319,7 +326,7 @@ class Clients:
             return
         client.busy = False
         if unknown:
-            # Its number may still be done: what follows comes under another session.
+            # This sequence number may still be applied, so later writes need a new session.
             client.session = client.seq = 0
             self._unknown(call)
         else:
@@ -332,7 +339,7 @@ class Clients:
         return keys
 
     async def _at(self, number: int, coroutine: Coroutine[Any, Any, Result]) -> Result:
-        """As ``coroutine``; when the node ends before it, the connection to it breaks."""
+        """Await ``coroutine``, or fail with a broken connection if node ``number`` dies first."""
         gate: Deferred[Any] = Deferred()
         self._gates[gate] = number
 
@@ -362,7 +369,7 @@ class Clients:
         self._done(call, _before(result))
 
     async def _lease(self, number: int, keys: KeyValueClient, ttl_ms: int, renew: bool) -> None:
-        """A key that goes with its lease, and not before."""
+        """Attach a key to a lease, and check that the key does not expire early."""
         schedule, clock = self._world.schedule, keys.clock
         since_s = schedule.now_s
         try:
@@ -383,7 +390,7 @@ class Clients:
         except RelayError:
             return
         lasted_s = schedule.now_s - since_s
-        if gone and lasted_s * (1 + DRIFT) * 1000 < ttl_ms:  # by the fastest of all clocks
+        if gone and lasted_s * (1 + DRIFT) * 1000 < ttl_ms:  # Allow for the fastest clock.
             self._world.invariants.violated(f"a lease of {ttl_ms} ms is over after {lasted_s * 1000:.0f} ms")
 
     # --- the history ----------------------------------------------------------------------------------------------
@@ -399,7 +406,7 @@ class Clients:
 
     def _done(self, call: _Call, result: Any) -> None:
         if self._calls.pop(call, self) is not None:
-            return  # its node had ended
+            return  # Its node died, so it was already recorded as unknown.
         self.outcomes["ok"] += 1
         moment = self._now()
         self._history.setdefault(call.key, []).append(
@@ -420,7 +427,7 @@ class Clients:
                 )
 
     def ended(self, number: int) -> None:
-        """The process of a node ended: what went through it alone has no outcome."""
+        """Handle the death of a node: operations that depended on it alone get an unknown outcome."""
         for call in [each for each in self._calls if each.node == number]:
             self._unknown(call)
         for gate in [each for each, at in self._gates.items() if at == number]:
@@ -430,18 +437,18 @@ class Clients:
 
     @property
     def waiting(self) -> int:
-        """Operations under way."""
+        """The number of operations in flight."""
         return len(self._calls)
 
     def last_reads(self, keys: dict[int, KeyValueClient]) -> None:
-        """Read every key, after all has come to rest; what is still under way has no outcome."""
+        """Read every key once the cluster has settled. Operations still in flight get an unknown outcome."""
         for call in list(self._calls):
             self._unknown(call)
         for key, group in self._keys.items():
             self._done(self._call(key, "get", None, 0), _look(keys[group], key))
 
     def unexplained(self) -> str:
-        """The first key whose history is not linearizable, or ''."""
+        """Describe the first key whose history is not linearizable, or return '' if there is none."""
         for key, history in self._history.items():
             try:
                 found = explained(history)

@@ -13,7 +13,7 @@ from relay.test.sim.schedule import Event
 
 
 class QuickClock(Clock):
-    """Calls happen in the same order. They can be cancelled, but not delayed or listed."""
+    """Runs calls in the same order as ``Clock``. They can be cancelled, but not delayed or listed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -23,13 +23,13 @@ class QuickClock(Clock):
     # IReactorTime
 
     def callLater(self, delay: float, function: Any, *arguments: Any) -> Any:  # type: ignore[override]  # no keywords
-        """Any: an ``IDelayedCall``, as far as it is used."""
+        """Schedule a call. The result implements only the parts of ``IDelayedCall`` that relay uses."""
         event = Event(self.rightNow + delay, None, function, arguments)
         heappush(self._heap, (event.at_s, next(self._numbers), event))
         return event
 
     def advance(self, amount: float) -> None:
-        """Make all calls that are due by then."""
+        """Advance the time, and run all calls that become due."""
         self.rightNow += amount
         heap = self._heap
         while heap and heap[0][0] <= self.rightNow:

@@ -39,7 +39,7 @@ Got = TypeVar("Got")
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m relay.test.sim")
     parser.add_argument("--seeds", default="1-20")
     parser.add_argument("--seed", type=int)
@@ -79,12 +79,12 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _run_world(name: str, deadline: float, seed: int) -> Found | None:
-    """A run, unless time is up."""
+    """Run one seed of a messaging simulation, or return None if the deadline has passed."""
     return None if time.monotonic() > deadline else run(name, seed)
 
 
 def _run(recipe: Recipe, verbose: bool, deadline: float) -> tuple[Report | None, float]:
-    """A run, unless time is up, and its processor time."""
+    """Run one Raft simulation. Return its report (None if the deadline has passed) and the CPU time used."""
     if time.monotonic() > deadline:
         return None, 0.0
     cpu = time.process_time()
@@ -95,13 +95,13 @@ def _map(function: Callable[[Given], Got], given: Iterable[Given], jobs: int) ->
     if jobs <= 1:
         yield from map(function, given)
         return
-    # Forked: a planted bug stays planted.
+    # Fork, so that the workers inherit an installed mutant.
     with ProcessPoolExecutor(jobs, get_context("fork")) as pool:
         yield from pool.map(function, given)
 
 
 def _sweep(recipes: list[Recipe], told: argparse.Namespace, deadline: float) -> int:
-    """Those of groups; how many found something."""
+    """Run the Raft simulation for each recipe, print a summary, and return the number of failed runs."""
     started = time.monotonic()
     cpu_s = 0.0
     reports: list[Report] = []

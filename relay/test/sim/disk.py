@@ -24,38 +24,38 @@ from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.writer import Batch
 from relay.test.support.faults.simulated_files import SimulatedCrash, SimulatedFiles
 
-HOP_S = 0.00005  # between the loop and a thread
+HOP_S = 0.00005  # Latency between the event loop and a thread.
 BACKGROUND_S = 0.0005
 ROOM_RETRY_S = 0.3
-SEGMENT_S = 0.002  # to make a segment
+SEGMENT_S = 0.002  # Time to create a segment.
 SEGMENT_GLOB = ".wal"
 
 
 class ProcessEnded(BaseException):
-    """The process of this node is gone, in the middle of whatever it did."""
+    """Raised to abort whatever a node was doing when its process exited."""
 
 
 class SimDisk(SimulatedFiles):
-    """A disk with faults that are set from outside and stay until they hit."""
+    """A disk whose faults are armed by the simulator, and stay armed until they trigger."""
 
     def __init__(self) -> None:
         super().__init__(1 << 40)
         self.fail_sync = False
-        """The next sync fails."""
+        """Whether the next sync fails."""
         self.crash_after = -1
-        """Power is lost at so many calls from now; negative: never."""
+        """The number of disk calls until the power fails, or negative for never."""
         self.crash_after_snapshot = -1
-        """The same, counted from when the next snapshot is whole and gets its name."""
+        """Like ``crash_after``, but counted from when the next snapshot is complete and gets renamed."""
         self.sync_factor = 1.0
         self.on_call = self._on_call
 
     def relent(self) -> None:
-        """What was set and has not hit does not."""
+        """Disarm the faults that have not triggered yet."""
         self.fail_sync = False
         self.crash_after = self.crash_after_snapshot = -1
 
     def call(self, name: str, path: str) -> None:
-        """Let an operation fail when asked to; the list of calls is not kept."""
+        """Trigger any armed fault. Unlike the base class, this does not record the call."""
         if self.crash_after >= 0 or self.crash_after_snapshot >= 0 or self.fail_sync:
             self.on_call(name, path)
 
@@ -71,11 +71,14 @@ class SimDisk(SimulatedFiles):
             raise OSError(errno.EIO, "Input/output error", path)
 
     def used(self) -> int:
-        """Bytes of all files."""
+        """Return the total size of all files, in bytes."""
         return sum(inode.size for inode in self._names.values())
 
     def flip(self, dice: Random) -> str:
-        """Turn a bit of some file that is not the hint, where something is written; the file's name, or ''."""
+        """Flip a bit in the written part of a random file, other than the sync hint and the lock.
+
+        Return the file's name, or '' if nothing was flipped.
+        """
         names = [name for name in self._names if not name.endswith(("synced", "lock"))]
         if not names:
             return ""
@@ -93,7 +96,7 @@ class SimDisk(SimulatedFiles):
 
 
 class LogThread:
-    """What ``LogThreads`` does; see the module."""
+    """Does the work of ``LogThreads`` as a series of scheduled events."""
 
     __slots__ = ("_busy", "_dice", "_disk", "_later", "_log", "_maintaining", "_sync_s")
 
@@ -150,7 +153,7 @@ class LogThread:
 
 
 class Background:
-    """Work in the order given, one piece at a time."""
+    """Runs background jobs one at a time, in the order of submission."""
 
     __slots__ = ("_later", "_queue")
 

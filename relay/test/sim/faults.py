@@ -69,8 +69,10 @@ MEAN_S: Final[dict[str, float]] = {
     "snapshot": 5.0,
     "retake": 1e9,
 }
-"""Between two of a kind, on average; each seed has it half as often, as often or twice as often. Not of those that are
-there from the start, or come when something else happens."""
+"""The mean interval between two faults of each kind. Each seed halves it, keeps it or doubles it.
+
+It does not apply to the ``SELF_TIMED`` kinds, which are present from the start or are triggered by another event.
+"""
 SELF_TIMED: Final = ("drift", "rift", "upset", "midway", "retake")
 KINDS: Final = tuple(MEAN_S)
 DRIFT: Final = 0.2
@@ -79,7 +81,7 @@ POLL_FOR_S: Final = 0.3
 
 
 class Faults:
-    """See the module."""
+    """Injects the recipe's kinds of fault at random times, and repairs them later."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -88,24 +90,24 @@ class Faults:
         self._actions: dict[str, Callable[[Random], object]] = {
             kind: getattr(self, f"_{kind}") for kind in KINDS if kind not in SELF_TIMED
         }
-        self._heals: dict[int, Callable[[], object]] = {}  # what ends a fault that lasts
+        self._heals: dict[int, Callable[[], object]] = {}  # Callbacks that repair the ongoing faults.
         self._number = 0
         self.calm = False
 
     def start(self) -> None:
-        """The first of each kind."""
+        """Schedule the first fault of each kind."""
         for kind in self._world.recipe.kinds:
             if kind not in SELF_TIMED:
                 self._next(kind)
 
     def rate(self, number: int) -> float:
-        """How fast the clock of a node runs."""
+        """Return the speed of a node's clock relative to simulated time."""
         if "drift" not in self._world.recipe.kinds:
             return 1.0
         return 1.0 + DRIFT * (2 * Random(f"{self._world.recipe.seed} rate {number}").random() - 1)
 
     def stop(self) -> None:
-        """No more faults, and an end of all that last."""
+        """Stop injecting faults, and repair the ongoing ones."""
         self.calm = True
         for heal in list(self._heals.values()):
             heal()
@@ -126,7 +128,7 @@ class Faults:
         self._next(kind)
 
     def _for(self, seconds: float, heal: Callable[[], object]) -> None:
-        """``heal`` after ``seconds``, or when all faults end."""
+        """Call ``heal`` after ``seconds``, or earlier if all faults are stopped."""
         self._number += 1
         number = self._number
         self._heals[number] = heal
@@ -205,8 +207,11 @@ class Faults:
         self._for(0.1 + 6 * dice.random() ** 3, heal)
 
     def changed(self, node: Node, raft: Any) -> None:
-        """A node has another configuration. If majorities need not overlap, it is between the nodes that know of it and
-        those that do not yet."""
+        """Possibly inject a ``retake`` or ``rift`` fault after a node's Raft configuration has changed.
+
+        If two majorities can fail to overlap, it will be between the nodes that know of the change and those that do
+        not.
+        """
         dice = self._wanted("retake", 0.15)
         if dice is not None:
             self._world.schedule.later(0.0, node, self._retake, dice, node)
@@ -223,19 +228,19 @@ class Faults:
             self._world.count("rift")
             self._world.note("rift: {} of node {}, which changed its voters", sorted(some), node.number)
             for pair in pairs:
-                self._world.network.reset(*pair)  # what it tells of the change does not arrive
+                self._world.network.reset(*pair)  # Drop the frames that announce the change.
             self._cut(pairs, dice)
             self._world.clients.hot_until_s = self._world.schedule.now_s + HOT_S
 
     def _wanted(self, kind: str, chance: float) -> Random | None:
-        """The dice of a kind that comes when something else happens, if it comes now."""
+        """Decide whether an event triggers a fault of this kind. Return the kind's random generator if so."""
         if self.calm or kind not in self._world.recipe.kinds:
             return None
         dice = self._dice[kind]
         return dice if dice.random() < chance else None
 
     def elected(self, node: Node) -> None:
-        """A node leads. What made the one before it fail is often not over."""
+        """Possibly inject a fault right after an election, since the cause of the last leader's failure often lasts."""
         dice = self._wanted("retake", 0.1)
         if dice is not None:
             for delay_s in (0.0, 0.2 * dice.random()):
@@ -304,7 +309,7 @@ class Faults:
         return None
 
     def restored(self, node: Node, leader: int) -> None:
-        """A node takes over a snapshot, which its log does not know yet."""
+        """Possibly inject a ``midway`` fault when a node has installed a snapshot but not yet logged that."""
         dice = self._wanted("midway", 0.3)
         if dice is None:
             return
@@ -334,7 +339,7 @@ class Faults:
         return None
 
     def _all_well(self) -> bool:
-        """Nobody has lost its disk."""
+        """Return whether no member has lost its disk and no replacement is in progress."""
         return self._world.operator.idle and not any(
             self._world.nodes[number].lost or self._world.nodes[number].erased for number in self._world.members
         )
@@ -370,7 +375,7 @@ class Faults:
         node.pause(seconds)
         return None
 
-    # --- what operators do ----------------------------------------------------------------------------------------
+    # --- operator actions -----------------------------------------------------------------------------------------
 
     def _member(self, dice: Random) -> bool | None:
         if not self._all_well():
@@ -399,7 +404,7 @@ class Faults:
         return None
 
     def _transfer_again(self, dice: Random, back: int) -> None:
-        """As whoever restarts nodes one after the other does, sometimes back to who led before."""
+        """Transfer leadership again, sometimes back to the previous leader, as in a rolling restart."""
         if not self.calm:
             self._transfer(dice, back)
 
@@ -424,10 +429,10 @@ class Faults:
             self._world.schedule.later(0.05 * dice.random(), None, self._end_life, dice, node, node.life)
 
     def _end_life(self, dice: Random, node: Node, life: int) -> None:
-        """A node ends, unless it did already."""
+        """Kill a node, unless this incarnation has already ended."""
         if not self.calm and node.life == life and node.groups is not None:
             node.end(power=dice.random() < 0.5)
 
 
 def _ignore(_: object, error: BaseException | None) -> None:
-    """Whatever comes of it."""
+    """Ignore the outcome of an operation."""

@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 
 
 class Violation(BaseException):
-    """An invariant does not hold. The run ends here, past whatever production code would catch."""
+    """An invariant was violated. This is a ``BaseException``, so that production code does not catch it."""
 
 
 class _Seen:
-    """What was seen last of one group on one node."""
+    """The last observed state of one Raft group on one node."""
 
     __slots__ = ("applied", "committed", "configuration", "durable", "role", "term")
 
@@ -46,18 +46,18 @@ class _Seen:
         self.configuration: Any = None
         self.role = 0
         self.term = 0
-        self.durable: tuple[int, int, int, int] | None = None  # last index and term, term, vote
+        self.durable: tuple[int, int, int, int] | None = None  # Last index, its term, current term, vote.
 
 
 class Invariants:
-    """See the module."""
+    """Observes all nodes and raises ``Violation`` as soon as a Raft invariant is broken."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._seen: dict[tuple[int, int], _Seen] = {}
         self._leaders: dict[tuple[int, int], int] = {}
-        self.committed: dict[int, list[int]] = {number: [0] for number in world.group_numbers}  # terms by index
-        # The last index that was seen to be committed while a term was the latest known.
+        self.committed: dict[int, list[int]] = {number: [0] for number in world.group_numbers}  # Terms by index.
+        # For each group and term, the last index that was seen to be committed during that term.
         self._committed_in: dict[int, dict[int, int]] = {number: {} for number in world.group_numbers}
         self._applied: dict[int, dict[int, tuple[bytes, Any]]] = {number: {} for number in world.group_numbers}
         self.promises = {number: Promises(self.violated) for number in world.group_numbers}
@@ -65,11 +65,11 @@ class Invariants:
         self.recoveries = 0
 
     def violated(self, what: str) -> None:
-        """The run ends."""
+        """End the run by raising ``Violation``."""
         raise Violation(f"{self._world.schedule.now_s:.4f}: {what}")
 
     def seen(self, node: Node, group: int) -> _Seen:
-        """Of a group on a node."""
+        """Return the last observed state of a group on a node."""
         found = self._seen.get((node.number, group))
         if found is None:
             found = self._seen[(node.number, group)] = _Seen()
@@ -78,7 +78,7 @@ class Invariants:
     # --- after every event ----------------------------------------------------------------------------------------
 
     def look(self, node: Node) -> None:
-        """At all groups of a node."""
+        """Check all Raft groups of a node."""
         assert node.groups is not None
         for group, replica in node.groups.replicas.items():
             raft = replica.raw.raft
@@ -117,7 +117,7 @@ class Invariants:
                     f"voters {sorted(half)}"
                 )
         terms = self.committed[group]
-        # Its votes may have come late: what leaders of later terms committed meanwhile it need not have.
+        # Its votes may have arrived late, so it need not have entries that were committed in later terms.
         last = max((index for term, index in self._committed_in[group].items() if term < raft.term), default=0)
         if raft.log.last_index < last:
             self.violated(f"complete: node {node.number} leads with {raft.log.last_index} of {last} entries")
@@ -126,7 +126,7 @@ class Invariants:
             self.violated(f"complete: node {node.number} leads, its entry {last} has term {term}, not {terms[last]}")
 
     def _voted(self, number: int, group: int, term: int, candidate: int) -> bool:
-        """Whether a node's vote is durable; of one that knows a later term it is not known any more."""
+        """Return whether a node's vote is durable. A node in a later term passes, because its vote is overwritten."""
         node = self._world.nodes.get(number)
         if node is None or node.log is None:
             return False
@@ -156,7 +156,7 @@ class Invariants:
         if len(terms) == committed + 1:
             self._committed_in[group][raft.term] = committed
         if raft.role == LEADER:
-            # A change of membership that was applied in this very event did not count for its own commitment.
+            # A membership change that was applied in this same event was committed by the previous voters.
             halves = self._without_quorum(group, raft.configuration, committed, raft)
             if halves and seen.configuration not in (None, raft.configuration):
                 halves = self._without_quorum(group, seen.configuration, committed, raft)
@@ -168,7 +168,7 @@ class Invariants:
         seen.committed = committed
 
     def _without_quorum(self, group: int, configuration: Any, index: int, raft: Any) -> str:
-        """Which voters have an entry durably, if they are no majority; else ''."""
+        """Return '' if an entry is durable on a majority, or else a description of the voters that have it."""
         term = raft.log.term_or_zero(index)
         for half in (configuration.incoming, configuration.outgoing):
             have = []
@@ -186,7 +186,7 @@ class Invariants:
     # --- messages -------------------------------------------------------------------------------------------------
 
     def sent(self, node: Node, to: int, lane: int, frame: bytes) -> None:
-        """A frame leaves a node."""
+        """Check that an outgoing acknowledgement or vote is already durable."""
         if lane != URGENT or frame[0] != RAFT or node.log is None:
             return
         for group, message in decode_raft(frame):
@@ -215,7 +215,7 @@ class Invariants:
                 )
 
     def _agrees(self, node: Node, to: int, group: int, term: int, index: int) -> None:
-        """What a node acknowledges is what the leader of the term has there."""
+        """Check that the entry that a node acknowledges matches the leader's entry at that index."""
         other = self._world.nodes.get(to)
         if other is None or other.groups is None or node.groups is None:
             return
@@ -228,10 +228,10 @@ class Invariants:
                 f"agreed: node {node.number} acknowledges entry {index} of term {ours}, leader {to} has term {theirs}"
             )
 
-    # --- lives ----------------------------------------------------------------------------------------------------
+    # --- crashes and restarts -------------------------------------------------------------------------------------
 
     def ended(self, node: Node) -> None:
-        """The process of a node ends: remember what it said was durable."""
+        """Record what a node's log reported as durable when its process ended."""
         assert node.log is not None
         for group in self._world.group_numbers:
             log = node.log.group(group)
@@ -240,7 +240,7 @@ class Invariants:
             self.seen(node, group).durable = (last, log.term(last), state.term, state.vote)
 
     def started(self, node: Node, log: WriteAheadLog) -> None:
-        """Its log is open again."""
+        """Check that a reopened log still has everything that it had reported as durable."""
         self.recoveries += 1
         for group in self._world.group_numbers:
             seen = self.seen(node, group)
@@ -262,14 +262,14 @@ class Invariants:
                 )
 
     def beginning(self, node: Node, group: int) -> None:
-        """A group of a node is about to be added: its state machine is empty, its indexes begin anew."""
+        """Reset the observed state of a group that a node is about to add with an empty state machine."""
         seen = self.seen(node, group)
         seen.applied = seen.committed = seen.role = 0
-        # A term that was not durable may be forgotten; what was durable was compared.
+        # A term that was not durable may be lost. ``started`` has already checked the durable one.
         seen.term = 0
 
     def fatal(self, node: Node, error: BaseException) -> None:
-        """A node ends itself."""
+        """Check that an injected fault explains a node's fatal error."""
         if isinstance(error, OSError) or (isinstance(error, LogDamaged) and node.damaged):
             return
         cause = error.__cause__ or error.__context__
@@ -280,13 +280,13 @@ class Invariants:
     # --- the state machine ----------------------------------------------------------------------------------------
 
     def restored(self, node: Node, group: int) -> None:
-        """A snapshot replaced its state: which index it is at is told by the next entry."""
+        """Note that a snapshot replaced a state machine. The next applied entry will reveal its index."""
         self.seen(node, group).applied = -1
         if node.groups is not None:
             self._world.faults.restored(node, node.groups.replicas[group].raw.raft.lead)
 
     def applied(self, node: Node, group: int, entries: Any, results: Any) -> None:
-        """The state machine of a node did ``entries``."""
+        """Check that a node applied ``entries`` in order, with the same commands and results as the other nodes."""
         seen = self.seen(node, group)
         known = self._applied[group]
         last = seen.applied

@@ -29,30 +29,33 @@ REALM: Final = "default"
 
 
 class LinkInvariants:
-    """``violated(text)`` hears what does not hold. Lives of nodes are named by their ``boot``."""
+    """Checks the links, and calls ``violated(text)`` for each violation. ``boot`` identifies a node's incarnation."""
 
     def __init__(self, cluster: SlowCluster, violated: Callable[[str], object]) -> None:
         self._cluster = cluster
         self._violated = violated
         self._had: dict[tuple[int, int], dict[Key, int]] = {}
-        """By life and version."""
+        """The interest that a node had, by incarnation and version."""
         self._known: Counter[tuple[int, int]] = Counter()
-        """The highest version that a node ever knew of a life."""
+        """The highest version that a node has ever known of a peer's incarnation."""
         self._met: Counter[tuple[int, int]] = Counter()
-        """The last link of a life that was introduced at a node."""
+        """The number of the last link that a peer's incarnation introduced to a node."""
         self._links: Counter[tuple[int, int]] = Counter()
-        """The most links that an earlier life of a node had to another: what is said of these may be misread."""
+        """The highest link number from any earlier incarnation of a node to a peer.
+
+        References to links up to that number are ambiguous.
+        """
         self._dead: dict[int, dict[str, int]] = defaultdict(dict)
-        """By node the sessions that died there, with the life."""
+        """For each node, the sessions that died with it, and the incarnation that hosted them."""
 
     def sent(self, node: int) -> None:
-        """``node`` writes a frame."""
+        """Record the current interest of ``node`` when it sends a frame."""
         interest = self._cluster.messages[node].interest
         if (interest.boot, interest.version) not in self._had:
             self._had[interest.boot, interest.version] = dict(interest.bits)
 
     def dies(self, node: int) -> None:
-        """``node`` is about to be gone."""
+        """Record the links and sessions of ``node`` just before it dies."""
         exchange = self._cluster.messages[node]
         for each in exchange.peers.all:
             self._links[node, each.node] = max(self._links[node, each.node], each.link)
@@ -62,7 +65,7 @@ class LinkInvariants:
 
     @contextmanager
     def losing(self, node: int, other: int) -> Iterator[None]:
-        """``node`` loses its link to ``other``."""
+        """Check that ``node`` keeps waiting for replies from other peers when it loses its link to ``other``."""
         exchange = self._cluster.messages[node]
         asked = exchange.delivery.queries._pending
         others = sum(each.known.bit for each in exchange.peers.all if each.node != other)
@@ -72,7 +75,7 @@ class LinkInvariants:
             self._violated(f"node {node} has lost {other}, and does not wait for the answers of others")
 
     def received(self, node: int, source: int) -> None:
-        """``node`` has taken a frame of ``source``."""
+        """Check the invariants after ``node`` has handled a frame from ``source``."""
         exchange = self._cluster.messages[node]
         peer = exchange.peers.by_node[source]
         known, about = peer.known, peer.about
@@ -135,8 +138,11 @@ def _names(table: NameIndex, bit: int) -> set[str]:
 
 
 def at_rest(cluster: SlowCluster, channels: tuple[str, ...]) -> list[str]:
-    """What is wrong when all links stand and nothing is on them: each node uses every other one, and knows what that
-    has; of the ``channels`` that it watches, who is in them there."""
+    """Return the violations found once all links are up and idle.
+
+    Each node must use every peer and know its interest. For those ``channels`` whose presence it watches, it must also
+    know the members on every peer.
+    """
     wrong = []
     for node, exchange in cluster.messages.items():
         watched = [name for name in channels if exchange.interest.bits.get((CHANNEL, REALM, name), 0) & WATCHED]

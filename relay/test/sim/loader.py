@@ -17,21 +17,21 @@ from relay.test.sim.plants import PLANTS, Plant
 
 
 class _PlantedLoader(SourceFileLoader):
-    """Compiles the changed source; no compiled file is read or written."""
+    """Compiles the mutated source, without reading or writing a bytecode cache."""
 
     def __init__(self, plant: Plant, path: str) -> None:
         super().__init__(plant.module, path)
         self._plant = plant
 
     def get_code(self, fullname: str) -> CodeType:
-        """The code of the module with the bug in it."""
+        """Return the code of the mutated module."""
         path = self.get_filename(fullname)
         source = self.get_data(path).decode("utf-8")
         return compile(self._plant.apply(source), path, "exec", dont_inherit=True)
 
 
 class _Finder(MetaPathFinder):
-    """Finds the one module."""
+    """Intercepts the import of the module to mutate."""
 
     def __init__(self, plant: Plant) -> None:
         self._plant = plant
@@ -39,7 +39,7 @@ class _Finder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """See importlib."""
+        """Return a spec for the mutated module, or None for any other module."""
         if fullname != self._plant.module:
             return None
         found: Any = PathFinder.find_spec(fullname, path, target)
@@ -47,7 +47,7 @@ class _Finder(MetaPathFinder):
 
 
 def plant(name: str) -> None:
-    """Plant the bug of that name in this process. Raises KeyError when there is none."""
+    """Install the named mutant in this process. Raise KeyError if there is no such mutant."""
     chosen = PLANTS[name]
     assert chosen.module not in sys.modules, f"{chosen.module} is imported already"
     sys.meta_path.insert(0, _Finder(chosen))

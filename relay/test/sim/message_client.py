@@ -18,39 +18,39 @@ if TYPE_CHECKING:
     from relay.test.sim.messages import World
 
 LOOKS: Final = 8
-"""For the answer to a call: as long as the slowest link takes there and back."""
+"""How many ticks to wait for the reply to a call. This covers a round trip on the slowest link."""
 ANSWERS: Final = (kinds.REPLY, kinds.ERROR)
 
 
 class Client:
-    """One client: what it asked for, and what it got."""
+    """A client that tracks its requests and checks the frames that it receives."""
 
     def __init__(self, world: World, node: int, user: str, device: str) -> None:
         self.world = world
         self.node = node
         self.user = user
         self.guest = Guest(world.cluster.cores[node])
-        self.wanted: set[str] = set()  # subscribed, or about to be
-        self.open: dict[int, str] = {}  # requests without an answer
-        self.watched: dict[str, set[str]] = {}  # who is in a channel, by the list and all changes behind it
-        self.heard: dict[tuple[str, str], int] = {}  # the last number of each publisher and channel
+        self.wanted: set[str] = set()  # Active and pending subscriptions.
+        self.open: dict[int, str] = {}  # Requests that await a reply.
+        self.watched: dict[str, set[str]] = {}  # Members by channel: the initial list plus later changes.
+        self.heard: dict[tuple[str, str], int] = {}  # The last number received, by publisher and channel.
         self.published: Counter[str] = Counter()
-        self.absent = 0  # the last request that has found nobody
+        self.absent = 0  # The last request that failed with NoReceiver.
         self.provides = False
-        self.owed: list[tuple[float, Message]] = []  # pulls, with when it answers them
+        self.owed: list[tuple[float, Message]] = []  # Incoming calls, with the time to reply to each.
         self.device = device
         self.welcome: Welcome | None = None
         self.received = 0
         self.hello()
 
     def hello(self, resume: Resume | None = None) -> None:
-        """The first frame of a connection."""
+        """Send the handshake request."""
         more = {} if resume is None else {"resume": resume}
         said = {"user": self.user, "device": self.device, "features": ["resume"], **more}
         self.guest.send(kinds.HELLO, "", said, seq=0)
 
     def move(self, node: int) -> None:
-        """The connection breaks, and the client comes back at ``node``."""
+        """Break the connection, and resume the session on ``node``."""
         assert self.welcome is not None
         self.take()
         self.guest.vanish()
@@ -60,7 +60,7 @@ class Client:
         self.hello(Resume(self.welcome.session, self.welcome.secret, self.received))
 
     def welcomed(self, message: Message) -> None:
-        """It goes on, or begins anew."""
+        """Handle a welcome frame, resetting the client's state if the session was not resumed."""
         welcome = read(message, Welcome)
         if not welcome.resumed:
             if self.welcome is not None:
@@ -80,16 +80,16 @@ class Client:
 
     @property
     def here(self) -> bool:
-        """Whether it was welcomed and is connected."""
+        """Whether the client has a session and is connected."""
         return self.guest.connection.session is not None and self.guest.peer.closed is None
 
     def ask(self, kind: int, name: str = "", body: object = None, **more: Any) -> None:
-        """A request."""
+        """Send a request, and record it as pending."""
         seq = self.guest.send(kind, name, body, **more)
         self.open[seq] = f"{kinds.KINDS[kind]} {name}"
 
     def call(self, user: str, tick: Callable[[], object]) -> None:
-        """Ask ``user``, and look for the answer behind each ``tick()``."""
+        """Call ``user``, checking after each ``tick()`` that a user on the same node is not reported as absent."""
         guest = self.guest
         self.ask(kinds.PULL, "hi", [], user=user, deadline_ms=3000)
         seq, sessions = guest.seq, guest.core.hub.sessions
@@ -102,7 +102,7 @@ class Client:
                 self.world.check(not any(each.id in sessions for each in there), f"{user} is here, and called absent")
 
     def take(self) -> None:
-        """What came: checked, and pulls answered."""
+        """Check the frames that have arrived, and reply to the calls that are due."""
         if not (self.guest.got or self.owed):
             return
         got, now_s = self.guest.got[:], self.world.cluster.clock.seconds()
@@ -143,5 +143,5 @@ class Client:
 
 
 def matches(wanted: str, name: str) -> bool:
-    """Whether a subscription is for the channel ``name``."""
+    """Return whether the subscription ``wanted`` matches the channel ``name``."""
     return wanted in (name, "**") or (wanted == "c.*" and name.startswith("c."))

@@ -45,23 +45,23 @@ from relay.wire.message import Message
 NODES: Final = 4
 ROUNDS: Final = 5
 STEPS: Final = 60
-"""Of a round."""
+"""The number of steps in a round."""
 TICK_S: Final = 0.025
 CLIENTS_MAX: Final = 12
 CHANNELS: Final = ("a", "b", "c.1", "c.2")
 PATTERNS: Final = ("c.*", "**")
 QUIET_S: Final = 14.0
-"""Longer than a node that is away is remembered, and than a session waits for its client."""
+"""Longer than a disconnected node is remembered, and longer than the resume window."""
 MISHAP_S: Final = (0.0, 0.025, 0.05, 0.1, 0.2, 0.4)
-"""After how long one happens."""
+"""The possible delays before a ``mishap``."""
 BLINK_S: Final = (0.0, 0.05, 0.4)
 MEET_S: Final = 1.2
-"""Longer than between two signs of life."""
+"""Longer than the heartbeat interval."""
 CONFIG: Final = Config(timing=Timing(resume_window_s=5.0), limits=Limits(provider_grace_s=1.0))
 
 
 class World:
-    """One seed."""
+    """One run, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
@@ -70,9 +70,9 @@ class World:
         self.cluster.whole_from_s = math.inf
         self.clients: list[Client] = []
         self.suspect = 1
-        """The node that most faults of a round are about: they meet there."""
+        """The node that most of this round's faults involve, so that they interact."""
         self.unlucky = 0.0
-        """How likely a ``mishap`` is, and a connection that breaks right behind its welcome."""
+        """The probability of a ``mishap``. It also scales how often a connection breaks right after its welcome."""
         self.steps: tuple[tuple[int, Callable[[], object]], ...] = (
             (10, self.connect), (3, self.leave), (2, self.vanish), (12, self.move), (14, self.subscribe),
             (5, self.unsubscribe), (20, self.publish), (5, self.push), (6, self.provide), (10, self.pull),
@@ -84,12 +84,12 @@ class World:
         )  # fmt: skip
 
     def check(self, true: bool, otherwise: str) -> None:
-        """A promise."""
+        """Record the violation ``otherwise`` unless the condition holds."""
         if not true:
             self.cluster.violated(otherwise)
 
     def run(self) -> list[str]:
-        """All of it; what did not hold."""
+        """Run the simulation and return the violations."""
         dice, steps = self.dice, [step for _, step in (*self.steps, *self.faults)]
         for _ in range(ROUNDS):
             self.suspect = dice.choice(list(self.cluster.cores))
@@ -109,7 +109,7 @@ class World:
         return self.cluster.violations
 
     def pass_time(self, seconds: float, tick_s: float = TICK_S) -> None:
-        """Perhaps a turn, or some time; then clients look."""
+        """Advance the clock, usually by at least one reactor iteration, and then let the clients read."""
         if self.dice.randrange(4):
             self.cluster.clock.advance(0)
         for _ in range(round(seconds / tick_s)):
@@ -120,19 +120,19 @@ class World:
     # --- clients --------------------------------------------------------------------------------------------------
 
     def anybody(self) -> Client | None:
-        """One that is connected."""
+        """Return a random connected client, or None."""
         here = [client for client in self.clients if client.here]
         return self.dice.choice(here) if here else None
 
     def connect(self) -> None:
-        """A user's device comes, perhaps one that is there already."""
+        """Connect a user's device, which may already be connected."""
         if sum(client.here for client in self.clients) < CLIENTS_MAX:
             device = self.dice.choice(("phone", "tablet"))
             user = self.dice.choice(("ann", "bob", "eve", "tom"))
             self.clients.append(Client(self, self.dice.choice(list(self.cluster.cores)), user, device))
 
     def twins(self) -> None:
-        """One device comes at two nodes at once: a new one, or one that has a session, which moves."""
+        """Connect one device to two nodes at once. It is either new, or has a session that migrates."""
         nodes, client = self.link(), self.anybody()
         if client is not None and client.welcome is not None and self.dice.random() < 0.5:
             self.mishap(client.node, nodes[1])
@@ -144,21 +144,21 @@ class World:
             self.clients += [Client(self, node, f"twin{self.counts['twins']}", "phone") for node in nodes]
 
     def leave(self) -> None:
-        """One says goodbye."""
+        """Disconnect a client cleanly."""
         client = self.anybody()
         if client is not None:
             client.guest.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL, "name": "normal"}, seq=0)
             self.clients.remove(client)
 
     def vanish(self) -> None:
-        """One loses its connection."""
+        """Break a client's connection for good."""
         client = self.anybody()
         if client is not None:
             client.guest.vanish()
             self.clients.remove(client)
 
     def move(self, client: Client | None = None) -> None:
-        """One loses its connection, perhaps in the middle of a call, and is back at some node."""
+        """Break a client's connection, possibly in the middle of a call, and resume on a random node."""
         if client is not None:
             client.take()
         client = client or self.anybody()
@@ -170,7 +170,7 @@ class World:
             client.move(node)
 
     def subscribe(self) -> None:
-        """To a channel or pattern, perhaps watching who is there."""
+        """Subscribe a client to a channel or pattern, sometimes with presence."""
         client = self.anybody()
         if client is not None:
             name = self.dice.choice(CHANNELS + PATTERNS)
@@ -178,13 +178,13 @@ class World:
             client.ask(kinds.SUBSCRIBE, name, {"presence": self.dice.random() < 0.4})
 
     def unsubscribe(self) -> None:
-        """From one of its channels; what is on its way may still come."""
+        """Cancel one of a client's subscriptions. Events in flight may still arrive."""
         client = self.anybody()
         if client is not None and client.wanted:
             client.ask(kinds.UNSUBSCRIBE, self.dice.choice(sorted(client.wanted)))
 
     def publish(self) -> None:
-        """The next number of its publisher, wanted to be counted or not."""
+        """Publish a client's next sequence number, with or without requesting the number of recipients."""
         client = self.anybody()
         if client is None:
             return
@@ -197,7 +197,7 @@ class World:
             client.guest.send(kinds.PUBLISH, name, body, seq=0)
 
     def push(self) -> None:
-        """To a user, or to everybody."""
+        """Push a message to one user or to all."""
         client = self.anybody()
         if client is not None:
             to_all = self.dice.random() < 0.2
@@ -205,20 +205,20 @@ class World:
             client.ask(kinds.PUSH, "hi", [], **more)
 
     def provide(self) -> None:
-        """The procedure that all share."""
+        """Register a client as a provider of the shared procedure."""
         client = self.anybody()
         if client is not None and not client.provides:
             client.provides = True
             client.ask(kinds.REGISTER, "add", {"policy": "round_robin"})
 
     def pull(self) -> None:
-        """Ask it; providers answer when they look."""
+        """Call the shared procedure. Providers reply when they next read."""
         client = self.anybody()
         if client is not None:
             client.ask(kinds.PULL, "add", [], deadline_ms=3000)
 
     def call(self) -> None:
-        """One calls a user, whose device may be about to connect anew beside it, and looks for the answer often."""
+        """Call a user and poll for the reply. The user's device may be reconnecting to the caller's node."""
         client, other = self.anybody(), self.anybody()
         if client is None or other is None:
             return
@@ -229,7 +229,7 @@ class World:
             client.call(other.user, lambda: self.pass_time(TICK_S))
 
     def operate(self) -> None:
-        """A node asks another for something that is answered at once, as operators do."""
+        """Send an admin request from one node to another, which replies immediately."""
         source, target = self.link()
         self.cluster.cores[target].add_collaborators(remote_admin=_Operators())
         delivery = self.cluster.messages[source].delivery
@@ -240,25 +240,25 @@ class World:
     # --- faults ---------------------------------------------------------------------------------------------------
 
     def link(self) -> tuple[int, int]:
-        """One direction between two nodes."""
+        """Pick a source and a target node, with a bias towards ``suspect``."""
         source, target = self.dice.sample(list(self.cluster.cores), 2)
         if self.suspect not in (source, target) and self.dice.random() < 0.6:
             return self.dice.choice(((self.suspect, target), (source, self.suspect)))
         return source, target
 
     def cut(self) -> None:
-        """A link is gone, with what was on its way; the one back may stand."""
+        """Break a link and drop its frames in flight. The reverse direction may stay up."""
         source, target = self.link()
         self.cluster.transports[source].cut(target)
 
     def blink(self, *ends: int) -> None:
-        """The same, and it is dialled again in a moment."""
+        """Break a link, and reconnect it shortly afterwards."""
         source, target = ends or self.link()
         self.cluster.transports[source].cut(target)
         self.cluster.clock.callLater(self.dice.choice(BLINK_S), self._dial, source, target)
 
     def mishap(self, one: int, other: int) -> None:
-        """Perhaps, now or in a moment, links between these nodes blink, or one of them dies."""
+        """With probability ``unlucky``, briefly break the links between two nodes or kill one of them, now or soon."""
         if one == other or self.dice.random() >= self.unlucky:
             return
         self.counts["mishap"] += 1
@@ -272,7 +272,7 @@ class World:
                 fault()
 
     def dial(self) -> None:
-        """The links between two nodes stand; those that carried nothing still do not."""
+        """Connect both links between two nodes. Stalled links stay stalled."""
         source, target = self.link()
         self._dial(source, target)
         self._dial(target, source)
@@ -281,17 +281,17 @@ class World:
         self.cluster.transports[source].link(target)
 
     def stop_link(self) -> None:
-        """A link takes frames, and carries nothing."""
+        """Stall a link, so that it accepts frames but does not deliver them."""
         source, target = self.link()
         self.cluster.transports[source].held.add(target)
 
     def mend(self) -> None:
-        """What was cut or stopped from one node goes on."""
+        """Repair the outgoing links of a random node."""
         source, _ = self.link()
         self.release(source)
 
     def release(self, source: int) -> None:
-        """All links of ``source`` stand and carry."""
+        """Reconnect the outgoing links of ``source``, and let the stalled ones deliver again."""
         transport = self.cluster.transports[source]
         held, transport.held = transport.held, set()
         for target in held:
@@ -301,11 +301,11 @@ class World:
                 transport.link(target)
 
     def cut_off(self) -> None:
-        """A node has no links."""
+        """Break all links of a node."""
         self.cluster.part(self.link()[0])
 
     def kill(self, node: int = 0) -> None:
-        """A node dies, and another life of it begins."""
+        """Kill a node and restart it."""
         node = node or self.link()[0]
         self.clients = [client for client in self.clients if client.node != node]
         self.cluster.kill(node)
@@ -314,13 +314,13 @@ class World:
             self.cluster.join(node)
 
     def wait(self) -> None:
-        """Until nodes that are silent are not used any more, or are forgotten."""
+        """Wait until silent nodes are considered unusable, or are evicted."""
         for _ in range(self.dice.choice((24, 48, 68))):
             self.cluster.clock.advance(0.25)
         self.pass_time(0.05)
 
     def meet(self) -> None:
-        """All links stand, and nodes know each other soon."""
+        """Repair all links, and check that the nodes promptly learn each other's state."""
         self.unlucky = 0.0
         self.pass_time(MISHAP_S[-1] + BLINK_S[-1])
         self.cluster.delays_s.clear()
@@ -333,13 +333,13 @@ class World:
     # --- the end of a round ---------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """All links stand; it is quiet until everything has been told."""
+        """Repair all links, and stay idle until all state has propagated."""
         self.meet()
         for _ in range(round(QUIET_S / 0.5)):
             self.pass_time(0.5, 0.25)
 
     def judge(self) -> None:
-        """What must hold now."""
+        """Check what must hold at the end of a round."""
         cluster = self.cluster
         for wrong in (*link_invariants.at_rest(cluster, CHANNELS), *move_invariants.at_rest(cluster)):
             cluster.violated(wrong)
@@ -363,16 +363,16 @@ class World:
 
 
 class _Operators:
-    """Has nothing to do."""
+    """A stub handler for admin requests from other nodes."""
 
     def pull(self, message: Message, reply: Callable[[Message], object]) -> Callable[[], None]:
-        """As ``IOperators``."""
+        """Reply immediately with an empty message."""
         reply(Message(kinds.REPLY))
         return lambda: None
 
 
 def _reaches(world: World, node: int, truth: dict[str, set[str]]) -> None:
-    """From ``node`` everybody is reached, and seen."""
+    """Check that publications from ``node`` reach every subscriber, and that its presence lists are complete."""
     asker = world.cluster.guest(node, "judge")
     for name in CHANNELS:
         members = set().union(*(found for wanted, found in truth.items() if matches(wanted, name)))

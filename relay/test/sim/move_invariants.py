@@ -36,8 +36,12 @@ if TYPE_CHECKING:
 
 @attrs.define(eq=False)
 class Move:
-    """To ``node``, from ``old``. ``marks``: the nodes whose mark counts at one of both; ``before``: the moves whose
-    sessions were about to leave when this one's left."""
+    """One observed session migration, from node ``old`` to ``node``.
+
+    Attributes:
+        marks: The nodes whose barrier has been counted at either end.
+        before: The migrations whose sessions were about to leave when this session left.
+    """
 
     node: int
     migrations: MigrationManager
@@ -51,7 +55,7 @@ class Move:
 
 
 class MoveInvariants:
-    """``violated(text)`` hears what does not hold."""
+    """Follows every migration, and calls ``violated(text)`` for each violation."""
 
     def __init__(self, cluster: SlowCluster, violated: Callable[[str], object]) -> None:
         self._cluster = cluster
@@ -60,13 +64,13 @@ class MoveInvariants:
         self._open: dict[IncomingMigration, Move] = {}
         self._gone: list[tuple[MigrationManager, OutgoingMigration]] = []
         self.reported: set[tuple[str, str]] = set()
-        """Sessions and channels, as hooks have heard of them."""
+        """The (session, channel) pairs for which hooks have seen a join but no leave."""
         self.dead: set[str] = set()
         self._asked: set[tuple[int, str]] = set()
-        """Nodes, and the moves that they were to mark."""
+        """The (node, migration) pairs for which a barrier was requested."""
 
     def begins(self, node: int) -> None:
-        """A new life of ``node`` is listened to."""
+        """Start observing a new incarnation of ``node``."""
         moves = _migrations(self._cluster, node)
         told = moves.told
 
@@ -79,12 +83,12 @@ class MoveInvariants:
         moves.hub.on_lifecycle_event = self._occurred
 
     def _occurred(self, what: LifecycleEvent) -> None:
-        """As ``Hub.on_lifecycle_event``."""
+        """Track joins and leaves. This is installed as ``Hub.on_lifecycle_event``."""
         if what.event in ("joined", "left"):
             (self.reported.add if what.event == "joined" else self.reported.discard)((what.session, what.channel))
 
     def look(self) -> None:
-        """Something has happened."""
+        """Discover new migrations and check all open ones. This runs after every frame."""
         cluster = self._cluster
         for node, exchange in cluster.messages.items():
             moves = _migrations(cluster, node)
@@ -103,7 +107,7 @@ class MoveInvariants:
                 self._violated(f"move {move.arriving.name} from {move.old} to {move.node}: {wrong}")
 
     def dies(self, node: int) -> None:
-        """``node`` is about to be gone."""
+        """Record the sessions that die with ``node``, and check that it did not stop before they could migrate."""
         sessions = self._cluster.cores[node].hub.sessions
         self.dead.update(name for name, each in sessions.items() if not isinstance(each.moving, IncomingMigration))
         self.dead.update(_migrations(self._cluster, node).gone)
@@ -114,13 +118,13 @@ class MoveInvariants:
                 self._violated(f"node {node} has stopped before its session has arrived at {move.node}")
 
     def serves(self, node: int) -> None:
-        """``node`` has started, and takes clients from now on."""
+        """Check that a restarted ``node`` knows all its peers by the time it accepts clients."""
         met = [each.node for each in self._cluster.messages[node].peers.all if not each.away]
         if len(met) < len(self._cluster.cores) - 1:
             self._violated(f"node {node} serves clients, and has met only {met}")
 
     def step(self) -> None:
-        """What is looked at less often."""
+        """Check that the old nodes still know their unfinished migrations. This runs only once per step."""
         self._gone = [(moves, each) for moves, each in self._gone if not each._done]
         for moves, each in self._gone:
             if moves.gone.get(each.session.id, {}).get(each.name) is not each:
@@ -177,7 +181,7 @@ class MoveInvariants:
 
 
 def at_rest(cluster: SlowCluster) -> list[str]:
-    """What is wrong when all is quiet: no node remembers a move, a question or a call."""
+    """Return the violations found once the cluster is idle, when no migration, query or call may remain."""
     there = {name for core in cluster.cores.values() for name in core.hub.sessions} | cluster.moves.dead
     wrong = [f"nobody has reported that {who} has left {name}" for who, name in sorted(cluster.moves.reported)
              if who not in there]  # fmt: skip
@@ -205,5 +209,5 @@ def _in_flight(move: Move) -> bool:
 
 
 def _departs(leaving: OutgoingMigration) -> bool:
-    """Whether its session collects in two places."""
+    """Return whether the session is buffering messages on both its old and its new node."""
     return bool(leaving._ticket) and not (leaving.gone or leaving._done)

@@ -39,7 +39,7 @@ from relay.wire.message import Message
 
 ROUNDS: Final = 3
 STEPS: Final = 140
-"""Of a round, which has a mix of its own and ends quietly."""
+"""The number of steps in a round. Each round has its own mix of steps, and ends with an idle period."""
 CLIENTS: Final = 6
 CHANNELS: Final = ("a", "b", "c.1")
 PATTERN: Final = "c.*"
@@ -47,20 +47,25 @@ GROUP: Final = "$group.all.jobs"
 TICK_S: Final = 0.005
 SETTLE_S: Final = 4.0
 QUIET_S: Final = 22.0
-"""Longer than a session waits for its client, and a dead node is remembered behind that."""
+"""Longer than the resume window plus the time for which a dead node is remembered after that."""
 NEWS_S: Final = 0.5
-"""Until all nodes have heard of something, and nothing of before is on a link."""
+"""The time for a change to reach all nodes, and for all earlier frames to leave the links."""
 IMPATIENCE: Final = 0.1
-"""How likely a restless client gives up a hello in one tick."""
+"""The probability per tick that a restless client abandons its handshake."""
 KILLED_S: Final = 6.0
-"""Until the moves are over that a killed node had a part in."""
+"""The time for all migrations that involved a killed node to end."""
 TIMING: Final = Timing(resume_window_s=8.0, drain_s=0.1)
 
 
 @attrs.define(eq=False)
 class Said:
-    """One message. ``due``: who has to get it, and by which subscription; ``one``: exactly one has to, ``to`` or a
-    member of the group; ``excused``: a node was killed while it was under way."""
+    """A message that was sent, and who must receive it.
+
+    Attributes:
+        due: The clients that must receive it, each with the matching subscription.
+        one: Whether exactly one client must receive it: ``to``, or a member of the shared subscription.
+        excused: Whether it may be lost, because a node was killed while it was in flight.
+    """
 
     sender: Client
     number: int
@@ -78,44 +83,44 @@ class Said:
 
 
 class Client(Traveller):
-    """What it may expect, and what it got."""
+    """A client that tracks which messages it should receive, and checks those that arrive."""
 
     def __init__(self, world: World, user: str) -> None:
         super().__init__(user, lambda: world.any_core(self))
         self.world = world
         self.choice = (*CHANNELS[:2], world.dice.choice((CHANNELS[2], PATTERN)))
-        self.sure: set[str] = set()  # subscribed, and answered; "": it provides
+        self.sure: set[str] = set()  # Confirmed subscriptions and registrations.
         self.wanted: set[str] = set()
-        self.left: set[str] = set()  # channels that it has ever left
+        self.left: set[str] = set()  # Every channel that it has ever left.
         self.open: dict[int, Said | tuple[int, str]] = {}
-        self.heard: dict[str, int] = {}  # the last number of each sender
+        self.heard: dict[str, int] = {}  # The last number received from each sender.
         self.watched: dict[str, set[str]] = {}
-        self.away_until_s = -math.inf  # when it was last back after a broken connection
-        self.welcomed = False  # on its last connection
-        self.absent_s = 0.0  # when it last had no welcome
+        self.away_until_s = -math.inf  # When it last resumed after a broken connection.
+        self.welcomed = False  # Whether its previous connection completed the handshake.
+        self.absent_s = 0.0  # When it was last seen without a completed handshake.
         self.retired = False
 
     def steady(self, since_s: float) -> bool:
-        """Whether it has been where it is since then, and all nodes knew so."""
+        """Return whether the client has stayed on its node since ``since_s``, and all nodes knew its location."""
         return self.here and self.absent_s + NEWS_S < since_s
 
     def come_back(self) -> None:
-        """Unless it has died with a node meanwhile."""
+        """Reconnect, unless the session has died with a node in the meantime."""
         if not self.retired:
             self.connect()
 
     def request(self, kind: int, name: str, body: object = None) -> None:
-        """One about itself."""
+        """Send a request that changes the client's own subscriptions or registrations."""
         self.open[self.ask(kind, name, body)] = kind, name
 
     def take(self) -> None:
-        """What came: checked, and pulls answered."""
+        """Check the frames that have arrived, and reply to calls."""
         world, was_here = self.world, self.here
         if not was_here:
             self.absent_s = world.now_s
         for message in self.read():
             if message.kind == kinds.GOODBYE:
-                # Before it has a session, its last connection's claim to the device may beat this one's.
+                # Until it has a session, its previous connection's claim to the device may win over this one's.
                 right = b'"drain"' in message.body or self.welcome is None
                 world.check(right, f"{self.user} is sent away: {message.body!r}")
                 world.reconnect(self, noticed=True)
@@ -169,7 +174,11 @@ class Client(Traveller):
             world.check(reached >= steady or not self.steady(asked.at_s), f"{asked} has reached {reached} of {steady}")
 
     def _failed(self, asked: Said, error: Message) -> None:
-        """A procedure has no provider while that is away; who is called by name is waited for, if there is a grace."""
+        """Check that an error reply is justified.
+
+        A procedure has no provider while that client is disconnected. A call addressed to a user or session waits for
+        the client instead, if there is a grace period.
+        """
         world, to = self.world, asked.to
         world.counts["refused"] += 1
         asked.refused = error.get(kinds.OUTCOME) == "not_done"
@@ -184,14 +193,14 @@ class Client(Traveller):
         if seen is not None:
             (seen.add if message.kind == kinds.JOINED else seen.discard)(member["session"])
         if message.kind == kinds.JOINED or (seen is None and message.name in self.choice):
-            return  # what comes before its list is corrected by that
+            return  # The member list will supersede events that arrive before it.
         who = next(each for each in self.world.everybody if each.user == member["user"])
         right = who.retired or message.name in who.left or not self.world.cluster.strict
         self.world.check(right, f"{self.user} sees {who.user} leave {message.name}")
 
 
 class World:
-    """One seed."""
+    """One run, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
@@ -199,7 +208,7 @@ class World:
         self.grace_s = 8.0 if seed % 3 else 0.0
         self.watching = self.dice.choice((0.25, 0.6))
         self.restless = 0.0
-        """How likely a connection breaks right behind its welcome."""
+        """The probability that a connection breaks right after its welcome."""
         self.counts: Counter[str] = Counter()
         config = Config(timing=TIMING, limits=Limits(provider_grace_s=self.grace_s))
         self.cluster = SlowCluster(3 + seed // 2 % 2, config, seed)
@@ -211,16 +220,16 @@ class World:
 
     @property
     def now_s(self) -> float:
-        """Since the beginning."""
+        """The simulated time since the start of the run."""
         return float(self.cluster.clock.seconds())
 
     def check(self, true: object, otherwise: str) -> None:
-        """A promise."""
+        """Record the violation ``otherwise`` unless the condition holds."""
         if not true:
             self.cluster.violated(otherwise)
 
     def run(self) -> list[str]:
-        """All of it; what did not hold."""
+        """Run the simulation and return the violations."""
         for _ in range(CLIENTS):
             self.come()
         for _ in range(ROUNDS):
@@ -232,7 +241,7 @@ class World:
         return self.cluster.violations
 
     def round(self) -> None:
-        """Some steps; then everybody comes back, and is seen by who watches."""
+        """Run random steps, let all clients reconnect, and check that presence watchers see them."""
         self.restless = self.dice.choice((0.0, 0.2, 0.5))
         for _ in range(self.dice.choice((0, 12))):
             self.cluster.slow_down()
@@ -252,14 +261,14 @@ class World:
                 self.check(not unseen, f"{client.user} does not see {unseen} in {name}")
 
     def pass_time(self, ticks: int, tick_s: float = TICK_S) -> None:
-        """Clients look after each."""
+        """Advance the clock, and let the clients read after each tick."""
         for _ in range(ticks):
             self.cluster.clock.advance(tick_s)
             for client in self.clients:
                 client.take()
 
     def any_core(self, client: Client) -> Core:
-        """Whichever a balancer takes, rather the same if that has not answered; it does not ask whether it is ready."""
+        """Pick a node as a load balancer without readiness checks would, favouring one that has not replied yet."""
         cores = [self.cluster.cores[node] for node in self.cluster.running]
         again = client.cores and client.cores[-1] in cores and not client.welcomed and self.dice.random() < 0.5
         return client.cores[-1] if again else self.dice.choice(cores)
@@ -267,7 +276,7 @@ class World:
     # --- clients --------------------------------------------------------------------------------------------------
 
     def come(self) -> None:
-        """One more, with a procedure of its own, and in the group."""
+        """Add a client that provides its own procedure. Every third one also joins the shared subscription."""
         client = Client(self, f"u{len(self.everybody)}")
         self.everybody.append(client)
         self.clients.append(client)
@@ -279,14 +288,14 @@ class World:
             self.subscribe(client)
 
     def subscribe(self, client: Client) -> None:
-        """To a channel that it has not, perhaps watching who is there."""
+        """Subscribe the client to another channel, sometimes with presence."""
         name = self.dice.choice(client.choice)
         if name not in client.wanted:
             client.wanted.add(name)
             client.request(kinds.SUBSCRIBE, name, {"presence": self.dice.random() < self.watching})
 
     def unsubscribe(self, client: Client) -> None:
-        """It may miss what is on its way."""
+        """Cancel one of the client's subscriptions. It may then miss the events in flight."""
         name = self.dice.choice(client.choice)
         if name in client.sure:
             client.sure.remove(name)
@@ -298,7 +307,7 @@ class World:
                 said.due.discard((client, name))
 
     def say(self, client: Client, kind: int, name: str, said: dict[str, Any], **more: Any) -> None:
-        """The next message; an answer is wanted, or not."""
+        """Send and record the next numbered message, with or without requesting a reply."""
         excused = self.now_s < self.killed_s + NEWS_S
         made = Said(client, len(self.said), at_s=self.now_s, excused=excused, **said)
         self.said.append(made)
@@ -308,7 +317,7 @@ class World:
             client.send(kind, name, b"%d" % made.number, **more)
 
     def publish(self, client: Client) -> None:
-        """To a channel, or to the group's."""
+        """Publish to an ordinary channel, or to the channel of the shared subscription."""
         name = self.dice.choice((*CHANNELS, "jobs"))
         if name != "jobs":
             ways = (name,) if name in CHANNELS[:2] else (name, PATTERN)
@@ -318,7 +327,7 @@ class World:
             self.say(client, kinds.PUBLISH, name, {"what": "job", "one": True})
 
     def address(self, client: Client) -> None:
-        """A push or a call to somebody: by its user, its session or its procedure."""
+        """Push to or call a random client, addressed by its user, session or procedure."""
         to = self.dice.choice(self.clients)
         name = f"ask.{to.user}"
         if name not in to.sure:
@@ -333,19 +342,19 @@ class World:
             self.say(client, kinds.PUSH, name, said, **{by: value})
 
     def move(self, client: Client) -> None:
-        """Its connection breaks, also one that waits for its welcome."""
+        """Break the client's connection, sometimes even during the handshake."""
         if client.here or self.dice.random() < 0.2:
             self.give_up(client)
 
     def give_up(self, client: Client) -> None:
-        """Its connection, if it has one and a session."""
+        """Break the client's connection and reconnect, provided that it has a connection and a session."""
         if client.guest is not None and client.welcome is not None:
             client.away_until_s = math.inf
             self.reconnect(client, noticed=self.dice.random() < 0.5)
 
     def reconnect(self, client: Client, *, noticed: bool) -> None:
-        """It comes back in a moment. A connection that its node takes for alive ends some time later."""
-        # Of two hellos that follow at once nobody can tell the later one, while both connections seem to stand.
+        """Reconnect the client shortly. Unless ``noticed``, its node sees the old connection close only later."""
+        # While both connections appear to be open, the nodes cannot order two hellos sent in quick succession.
         pauses_s = (0, 0, 0.02, 0.2, 0.9) if noticed or client.here else (0.2, 0.9)
         client.welcomed = client.here
         guest, later = client.drop(), self.cluster.clock.callLater
@@ -360,21 +369,21 @@ class World:
     # --- nodes ----------------------------------------------------------------------------------------------------
 
     def slow_down(self, client: Client) -> None:
-        """A link has another delay."""
+        """Change the latency of a random link."""
         self.cluster.slow_down()
 
     def crowd(self, client: Client) -> None:
-        """What a node has is told later than its messages."""
+        """Congest a node's links, so that its interest updates lag behind its messages."""
         self.cluster.crowd()
 
     def restart(self, client: Client) -> None:
-        """One node, if all are there."""
+        """Restart a random node, provided that all nodes are up."""
         if self.cluster.whole:
             self.counts["restarted"] += 1
             self.cluster.restart(self.dice.choice(self.cluster.running))
 
     def _overdue(self) -> None:
-        """A node that stops does not wait for calls for ever."""
+        """Excuse the pending calls when a stopping node gives up waiting for them."""
         self.cluster.whole_from_s = self.now_s + KILLED_S
         for client in self.clients:
             for asked in client.open.values():
@@ -382,7 +391,7 @@ class World:
                     asked.excused = True
 
     def kill(self, client: Client) -> None:
-        """Any node, rather one that has a part in a move, while some client waits for its session."""
+        """Kill a node while some client is waiting for its session, preferring one that takes part in a migration."""
         cores = self.cluster.cores
         if not (self.kills and self.cluster.whole and any(not each.here for each in self.clients)):
             return
@@ -393,7 +402,7 @@ class World:
         self.cluster.whole_from_s = self.now_s + KILLED_S
         self.cluster.crash(node)
         for each in list(self.clients):
-            # A session changes hands at its old node: it lives on only where one has it whole.
+            # The old node hands the session over, so it survives only if a node has a complete copy.
             whole = [core.hub.sessions.get(each.session) for core in cores.values()]
             if not any(found is not None and not isinstance(found.moving, IncomingMigration) for found in whole):
                 self._retire(each)
@@ -419,7 +428,7 @@ STEPS_BY_WEIGHT: Final = (
 
 
 def excuse(world: World, dead: Core) -> None:
-    """What may have been on the links of a node that was killed, or waits for somebody who died with it."""
+    """Excuse the messages that may have been on a killed node's links, or were waiting for one of its clients."""
     for said in world.said:
         if said.one:
             said.excused |= not said.got or said in said.sender.open.values()
@@ -428,7 +437,7 @@ def excuse(world: World, dead: Core) -> None:
 
 
 def judge(world: World) -> None:
-    """What must hold when all is quiet."""
+    """Check what must hold once the cluster is idle."""
     check, cluster = world.check, world.cluster
     for client in world.clients:
         check(client.here, f"{client.user} has {'lost its session' if client.lost else 'no welcome'}")

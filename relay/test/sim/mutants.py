@@ -27,7 +27,7 @@ from relay.test.tools.discovery import qualified
 FILE: Final = DATA / "sim_verdicts.json"
 UNIT_CPU_S_MAX: Final = 240
 SIMULATOR_CPU_S_MAX: Final = 180
-"""Of processor time: how long it takes on a busy machine says nothing."""
+"""The limits are in CPU time, because elapsed time is meaningless on a busy machine."""
 SEEDS: Final = "1-300"
 SECONDS: Final = 20
 CAUGHT_MIN: Final = 0.95
@@ -44,9 +44,9 @@ OF_MESSAGES: Final = (
     "clock.py", "link_invariants.py", "message_client.py", "messages.py", "move_invariants.py", "moves.py",
     "queue_links.py", "queues.py", "slots.py", "slow_links.py", "travellers.py", "worlds.py",
 )  # fmt: skip
-"""The simulations with clients of messages; the other modules are the simulator of groups, but for …"""
+"""The modules of the messaging simulations. All others, except for ``APART``, belong to the Raft simulation."""
 APART: Final = ("mutants.py", "command.py", "seeds.py")
-"""… these: what they do changes no verdict."""
+"""The modules that cannot affect a verdict."""
 MESSAGE_SEEDS: Final = "1-200"
 
 SIMULATED: Final = ("caught", "seconds", "seeds", "simulator")
@@ -55,7 +55,7 @@ Verdict = dict[str, Any]
 
 
 def load() -> dict[str, Verdict]:
-    """The verdicts that are kept."""
+    """Return the cached verdicts."""
     if not FILE.exists():
         return {}
     found: dict[str, Verdict] = json.loads(FILE.read_text("utf-8"))
@@ -63,13 +63,13 @@ def load() -> dict[str, Verdict]:
 
 
 def fingerprint(plant: Plant) -> str:
-    """Of the module with the bug in it, as it is now."""
+    """Return the fingerprint of the mutant's module, with the mutation applied to its current source."""
     path = ROOT / (plant.module.replace(".", "/") + ".py")
     return plant.fingerprint(path.read_text("utf-8"))
 
 
 def simulator(layer: str) -> str:
-    """The fingerprint of what simulates a layer, whatever is planted."""
+    """Return the fingerprint of the simulator for a layer. It does not depend on the mutants."""
     return _simulator(layer in WORLDS)
 
 
@@ -84,7 +84,7 @@ def _simulator(of_messages: bool) -> str:
 
 
 def run_mutants(names: str, layer: str, minutes: float, jobs: int = 1) -> int:
-    """The plants of these names and layers (all when empty), for so long; the exit status."""
+    """Evaluate the mutants with these names and layers (all if empty) for ``minutes``. Return the exit status."""
     chosen = [PLANTS[name] for name in names.split(",")] if names else list(PLANTS.values())
     chosen = [plant for plant in chosen if not layer or plant.layer in layer.split(",")]
     deadline = time.monotonic() + minutes * 60
@@ -96,7 +96,7 @@ def run_mutants(names: str, layer: str, minutes: float, jobs: int = 1) -> int:
 
 
 def _judge(plant: Plant, known: Verdict | None, deadline: float) -> None:
-    """What is not known of a plant yet, as far as time allows."""
+    """Compute the missing or outdated parts of a mutant's verdict, as far as the deadline allows."""
     mark, by = fingerprint(plant), simulator(plant.layer)
     verdict = {"fingerprint": mark, "layer": plant.layer}
     if known is not None and known["fingerprint"] == mark:
@@ -112,7 +112,7 @@ def _judge(plant: Plant, known: Verdict | None, deadline: float) -> None:
 
 
 def _save(name: str, verdict: Verdict) -> None:
-    """With what other processes have found meanwhile."""
+    """Add a verdict to the cache, preserving those that other processes have written in the meantime."""
     beside = Path(tempfile.gettempdir()) / "relay-sim-verdicts.lock"
     with beside.open("a+", encoding="utf-8") as out:
         fcntl.flock(out, fcntl.LOCK_EX)
@@ -122,7 +122,7 @@ def _save(name: str, verdict: Verdict) -> None:
 
 
 def _unit(plant: Plant) -> str:
-    """The first test that fails, or '' when none does."""
+    """Run the unit tests against a mutant. Return the name of the first test that fails, or '' if none does."""
     with tempfile.TemporaryDirectory(prefix="relay-mutant-") as scratch:
         command = [sys.executable, "-c", TRIAL, plant.name, "-x", "--reporter=text", f"--temp-directory={scratch}/t"]
         command += [qualified(module) for module in UNIT_TESTS[plant.layer]]
@@ -134,7 +134,7 @@ def _unit(plant: Plant) -> str:
 
 
 def _run(command: list[str], cpu_s: int) -> subprocess.CompletedProcess[str]:
-    """Run it for so much processor time at most; a negative status is that of the signal that ended it."""
+    """Run a command with a limit on its CPU time. A negative status is the signal that killed it."""
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         resource.prlimit(process.pid, resource.RLIMIT_CPU, (cpu_s, cpu_s + 1))
         out, err = process.communicate()
@@ -142,8 +142,11 @@ def _run(command: list[str], cpu_s: int) -> subprocess.CompletedProcess[str]:
 
 
 def _simulate(plant: Plant) -> Verdict:
-    """Whether the simulator catches it, what it says, and after how much simulated time. A seed that fails without the
-    bug, too, shows another one: then this raises ``RuntimeError``, as nothing that is measured here means anything."""
+    """Run the simulator against a mutant. Return the violation, if any, and the simulated time until it occurred.
+
+    Raises:
+        RuntimeError: The seed also fails without the mutant. That is a real bug, and it invalidates the results.
+    """
     found = _until_caught(plant.name, plant.layer, MESSAGE_SEEDS if plant.layer in WORLDS else SEEDS)
     seed = found.pop("seed", 0)
     if seed:
@@ -162,7 +165,7 @@ def _until_caught(name: str, layer: str, seeds: str) -> Verdict:
         return {"caught": ""}
     last = done.stdout.strip().splitlines()[-1] if done.stdout.strip() else "{}"
     found: Verdict = json.loads(last) if last.startswith("{") else {}
-    if "caught" not in found:  # it did not even begin, or a node ran away
+    if "caught" not in found:  # The child failed to start, or a node ran out of control.
         lines = done.stderr.strip().splitlines()
         return {"caught": lines[-1] if lines else f"status {done.returncode}"}
     return found

@@ -25,30 +25,30 @@ if TYPE_CHECKING:
     from relay.test.sim.node import Node
     from relay.test.sim.world import World
 
-NOTICE_S = 0.01  # until an end notices that its link is gone
+NOTICE_S = 0.01  # Time until one end notices that its link is broken.
 DELAY_S = 0.0004
-LATE_S = 0.5  # of what is doubled or reordered, at most
-TURN_S = 0.02  # until a process that runs again has come to all its links, at most
+LATE_S = 0.5  # Maximum extra delay of a duplicated or reordered frame.
+TURN_S = 0.02  # Maximum time until a resumed process has read all its links.
 
 
 class Direction:
-    """Frames from one node to another."""
+    """One direction of a link between two nodes."""
 
     __slots__ = ("delay_s", "epoch", "held", "last_s", "open", "read_s", "waiting")
 
     def __init__(self) -> None:
-        self.open = False  # the sender believes that the link stands
-        self.epoch = 0  # frames of an earlier one are lost
-        self.held = 0  # partitions that cut this direction
+        self.open = False  # Whether the sender believes that the link is up.
+        self.epoch = 0  # Frames sent in an earlier epoch are dropped.
+        self.held = 0  # The number of partitions that cut this direction.
         self.waiting: list[tuple[int, bytes]] = []
         self.delay_s = [DELAY_S] * LANES
-        self.read_s = 0.0  # not before
+        self.read_s = 0.0  # The receiver reads nothing before this time.
         self.last_s = [0.0] * LANES
 
 
 @implementer(IRaftTransport)
 class SimTransport:
-    """One life of a node's end of all its links."""
+    """The Raft transport of one incarnation of a node."""
 
     __slots__ = ("_network", "_node")
 
@@ -57,20 +57,20 @@ class SimTransport:
         self._node = node
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
-        """See IRaftTransport."""
+        """Send a frame, and return False if the link is down."""
         return self._network.send(self._node, node, lane, frame)
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """Nothing waits in front of the network."""
+        """Return 0, because the simulated network has no send buffer."""
         return 0
 
     def drop(self, node: int) -> None:
-        """A node was removed."""
+        """Close the link to a node that was removed from the cluster."""
         self._network.reset(self._node.number, node, back=False)
 
 
 class Network:
-    """All links. ``loss``, ``duplicate`` and ``reorder`` are the chances of a frame."""
+    """All simulated links. ``loss``, ``duplicate`` and ``reorder`` are probabilities per frame."""
 
     def __init__(self, world: World, dice: Random) -> None:
         self._world = world
@@ -81,7 +81,7 @@ class Network:
         self.frames = 0
 
     def direction(self, source: int, target: int) -> Direction:
-        """That from ``source`` to ``target``."""
+        """Return the direction from ``source`` to ``target``, creating it if necessary."""
         found = self._directions.get((source, target))
         if found is None:
             found = self._directions[(source, target)] = Direction()
@@ -90,7 +90,7 @@ class Network:
     # --- frames ---------------------------------------------------------------------------------------------------
 
     def send(self, source: Node, target: int, lane: int, frame: bytes) -> bool:
-        """A frame on its way."""
+        """Send a frame, or hold it back during a partition. Return False if the link is down."""
         direction = self._directions.get((source.number, target))
         if direction is None or not direction.open:
             return False
@@ -134,7 +134,7 @@ class Network:
             return
         now_s = self._world.schedule.now_s
         if direction.read_s > now_s:
-            # In the socket's buffer, in order, before anything that comes later.
+            # The frame waits in the socket's buffer, in order and ahead of any later frames.
             self._world.schedule.later(
                 direction.read_s - now_s, None, self._arrive, source, target, direction, epoch, frame
             )
@@ -143,7 +143,7 @@ class Network:
         node.enter(node.groups.received, (source, frame))
 
     def paused(self, number: int, until_s: float) -> None:
-        """A process reads nothing until then."""
+        """Stop a node from reading its links until ``until_s``."""
         for other in self._world.nodes:
             if other != number:
                 self.direction(other, number).read_s = until_s + TURN_S * self._dice.random()
@@ -151,7 +151,7 @@ class Network:
     # --- links ----------------------------------------------------------------------------------------------------
 
     def link(self, a: int, b: int) -> None:
-        """Both ends shake hands, if both run and want each other."""
+        """Connect two nodes, provided that both are running, can reach each other and accept the handshake."""
         one, other = self._world.nodes[a], self._world.nodes[b]
         there, back = self.direction(a, b), self.direction(b, a)
         if one.groups is None or other.groups is None or there.open or back.open or there.held or back.held:
@@ -168,14 +168,14 @@ class Network:
             other.enter(other.groups.linked, (a,))
 
     def link_all(self) -> None:
-        """All that can be linked, as nodes do that dial again and again."""
+        """Try to connect every pair of nodes, as their reconnect loops would."""
         numbers = list(self._world.nodes)
         for place, a in enumerate(numbers):
             for b in numbers[place + 1 :]:
                 self.link(a, b)
 
     def reset(self, a: int, b: int, *, back: bool = True) -> None:
-        """The link between two nodes breaks; what is under way is lost."""
+        """Break the link between two nodes, dropping the frames in flight. If ``back`` is true, reconnect later."""
         dice, schedule = self._dice, self._world.schedule
         for source, target in ((a, b), (b, a)):
             direction = self.direction(source, target)
@@ -201,8 +201,11 @@ class Network:
             node.enter(node.groups.unlinked, (target,))
 
     def gone(self, number: int) -> None:
-        """The process of a node ended: the others hear of it from its kernel, if nothing cuts them off, behind what it
-        had sent."""
+        """Close the links of a node whose process has ended.
+
+        Unless they are partitioned from it, its peers see its kernel close the connections after the frames already
+        sent.
+        """
         for other in self._world.nodes.values():
             if other.number == number:
                 continue
@@ -226,11 +229,11 @@ class Network:
     # --- partitions -----------------------------------------------------------------------------------------------
 
     def hold(self, source: int, target: int) -> None:
-        """Nothing gets through from ``source`` to ``target``."""
+        """Start holding back the frames from ``source`` to ``target``."""
         self.direction(source, target).held += 1
 
     def release(self, source: int, target: int, *, late: bool) -> None:
-        """It gets through again: with what was held back, or after a reset."""
+        """End a partition. Deliver the frames that were held back if ``late`` is true, or else reset the link."""
         direction = self.direction(source, target)
         direction.held -= 1
         if direction.held:

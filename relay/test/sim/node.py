@@ -52,7 +52,7 @@ LOG_OPTIONS = LogOptions(
     cache_group_bytes_max=4 << 10,
     copy_bytes_max=4 << 10,
 )
-"""Small, so that in half a minute segments end and go, and entries are read back from the disk."""
+"""Small limits, so that within 30 seconds segments fill up and are deleted, and entries are read back from disk."""
 LIMITS = Limits(sessions_max=24, session_results_max=256, history_events_max=200)
 WRITE_TIMEOUT_S = 4.0
 RESTART_S = 0.3
@@ -60,7 +60,7 @@ RESTART_S = 0.3
 
 @implementer(IStateMachine)
 class CheckedMachine(KeyValueMachine):
-    """The production state machine; what it applies is compared with what other nodes applied."""
+    """The production state machine, with its results checked against those of the other nodes."""
 
     def __init__(self, node: Node, group: int) -> None:
         super().__init__()
@@ -68,26 +68,26 @@ class CheckedMachine(KeyValueMachine):
         self._group = group
 
     def apply(self, entries: Any) -> Any:
-        """Apply, then compare."""
+        """Apply the entries, and report them to the invariants."""
         results = super().apply(entries)
         self._node.world.invariants.applied(self._node, self._group, entries, results)
         return results
 
     def restore(self, chunks: Any) -> None:
-        """Restore."""
+        """Restore a snapshot, and report that to the invariants."""
         super().restore(chunks)
         self._node.world.invariants.restored(self._node, self._group)
 
 
 class SimIdentity(NodeIdentity):
-    """The identity file, on a disk that loses nothing: its writing is not what is simulated."""
+    """A node identity that survives every crash. Writing the identity file is not simulated."""
 
     def save(self) -> None:
-        """Nothing can be lost."""
+        """Do nothing, because the identity is held in memory."""
 
 
 class Node:
-    """See the module. ``groups`` is None while the process does not run."""
+    """A simulated node that can crash and restart. ``groups`` is None while its process is not running."""
 
     def __init__(self, world: World, number: int, founders: tuple[int, ...]) -> None:
         self.world = world
@@ -103,9 +103,9 @@ class Node:
         self.log: WriteAheadLog | None = None
         self.keys: dict[int, KeyValueClient] = {}
         self.machines: dict[int, CheckedMachine] = {}
-        self.lost = False  # its disk is not to be trusted: it never comes back
-        self.erased = False  # its directory was emptied
-        self.damaged = False  # a bit was flipped: it may refuse to start
+        self.lost = False  # Its disk cannot be trusted, so it never restarts.
+        self.erased = False  # Its data directory was wiped.
+        self.damaged = False  # A bit was flipped, so it may refuse to start.
         self._turn_ends: list[Callable[[], object]] = []
         self._entered = False
 
@@ -115,8 +115,8 @@ class Node:
     # --- events ---------------------------------------------------------------------------------------------------
 
     def enter(self, function: Callable[..., object], arguments: tuple[Any, ...]) -> None:
-        """Everything that happens in this node's process happens in here; then the turn ends."""
-        if self._entered:  # a handshake in the middle of another event
+        """Run ``function`` as one reactor iteration of this node. All of the node's code runs through here."""
+        if self._entered:  # A handshake in the middle of another event.
             function(*arguments)
             return
         self._entered = True
@@ -140,17 +140,17 @@ class Node:
             self._entered = False
 
     def later(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> object:
-        """For threads of this life."""
+        """Schedule a step of a simulated thread. It is dropped if this incarnation ends first."""
         return self.world.schedule.later(delay_s, self, function, *arguments)
 
     def _fatal(self, error: BaseException) -> None:
         self.world.invariants.fatal(self, error)
         raise ProcessEnded(repr(error))
 
-    # --- lives ----------------------------------------------------------------------------------------------------
+    # --- crashes and restarts -------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin a life, unless the disk refuses it."""
+        """Start a new incarnation, unless the state of the disk prevents it."""
         if self.groups is not None or self.lost or (self.erased and not self._come_back()):
             return
         self.life += 1
@@ -235,7 +235,7 @@ class Node:
         LeaseClock(machine, keys, clock, LIMITS)
 
     def end(self, *, power: bool) -> None:
-        """The process is gone; with ``power`` the machine's memory is, too."""
+        """Kill the process and schedule a restart. With ``power``, the host's page cache is lost too."""
         if self.groups is None:
             self.life += 1
             self.disk.crash(self.dice) if power else self.disk.kill()
@@ -261,14 +261,17 @@ class Node:
         self.world.schedule.later(delay_s, None, self.start)
 
     def erase(self) -> None:
-        """The data directory is lost: whoever starts here is somebody else under the same id."""
+        """Wipe the data directory. The node restarts with the same ID but a new identity."""
         self.end(power=True)
         self.disk = SimDisk()
         self.identity = self._new_identity()
         self.erased = True
 
     def _come_back(self) -> bool:
-        """As the service does with an emptied directory: nothing before all others were met, which refuse it."""
+        """Return whether a node with a wiped directory may start.
+
+        As in production, it must first meet all the other nodes, and any that knew its old identity reject it.
+        """
         world = self.world
         others = [node for node in world.nodes.values() if node.groups is not None and node is not self]
         refusals = [node.identity.refusal(self.number, self.identity.incarnation) for node in others]
@@ -283,24 +286,24 @@ class Node:
         return not self.erased
 
     def pause(self, seconds: float) -> None:
-        """The process does not run for a while, as after SIGSTOP, and does not notice."""
+        """Suspend the process for ``seconds`` without notifying it, as SIGSTOP does."""
         self.paused_until_s = max(self.paused_until_s, self.world.schedule.now_s + seconds)
         self.world.network.paused(self.number, self.paused_until_s)
 
-    # --- looks ----------------------------------------------------------------------------------------------------
+    # --- inspection -----------------------------------------------------------------------------------------------
 
     def refuses(self, other: Node) -> bool:
-        """Whether the handshake ends in a refusal."""
+        """Return whether this node rejects a handshake from ``other``."""
         if self.identity.refusal(other.number, other.identity.incarnation):
             return True
         self.identity.meet(other.number, other.identity.incarnation)
         return False
 
     def group(self, number: int) -> RaftGroup:
-        """A group of this node, which runs."""
+        """Return one of this node's Raft groups. The node must be running."""
         assert self.groups is not None
         return self.groups.groups[number]
 
     def digest(self, number: int) -> str:
-        """Of the state of a group: equal states give equal digests."""
+        """Return a hash of a group's state. Equal states have equal hashes."""
         return hashlib.sha256(b"".join(self.machines[number].snapshot())).hexdigest()

@@ -25,12 +25,12 @@ if TYPE_CHECKING:
     from relay.test.sim.world import World
 
 LOOK_S = 0.3
-REST_S = 1.5  # that a removed node goes on running
+REST_S = 1.5  # How long a removed node keeps running.
 NODES_MAX = 40
 
 
 class Operator:
-    """See the module."""
+    """Polls the cluster, and replaces nodes one at a time through membership changes."""
 
     def __init__(self, world: World, dice: Random) -> None:
         self._world = world
@@ -41,19 +41,19 @@ class Operator:
         self.learn_until_s = 0.0
         self.rest_until_s = 0.0
         self.changed = False
-        """The voters are not the founders any more, so nobody's configuration file names them."""
+        """Whether the voters differ from the founders, in which case no node's configuration file lists them."""
 
     @property
     def idle(self) -> bool:
-        """No replacement is under way, and none is needed."""
+        """Whether no replacement is in progress or needed."""
         return self.old is None and self._world.schedule.now_s >= self.rest_until_s and not self._due()
 
     def start(self) -> None:
-        """Begin to look."""
+        """Start polling."""
         self._world.schedule.later(LOOK_S, None, self._look)
 
     def replace(self, old: int) -> None:
-        """Begin to replace ``old``."""
+        """Start replacing node ``old``."""
         world = self._world
         if self.old is not None or len(world.nodes) >= NODES_MAX:
             return
@@ -82,7 +82,7 @@ class Operator:
             self._finish()
 
     def _step(self, group: int) -> bool:
-        """The next step in one group; True when there is none."""
+        """Take the next step of the replacement in one group. Return True once it is complete there."""
         leader = self._leader(group)
         if leader is None or leader.groups is None or self.old is None:
             return False
@@ -105,7 +105,7 @@ class Operator:
         return False
 
     def _is_known(self, group: int, voters: Iterable[int]) -> bool:
-        """Whether a majority has applied the removal."""
+        """Return whether a majority of ``voters`` has applied the removal."""
         know = []
         for number in voters:
             groups = self._world.nodes[number].groups
@@ -154,4 +154,4 @@ class Operator:
 
 
 def _ignore(_: object, error: BaseException | None) -> None:
-    """The next look sees what became of it."""
+    """Ignore the outcome, which the next poll will observe."""

@@ -45,7 +45,7 @@ UNIT_TESTS: Final = {
     "slots": ("test_store_replica", "test_slots"),
     "queues": ("test_slot_queues", "test_queue_failover", "test_session_migration"),
 }
-"""By layer."""
+"""The unit test modules for each layer."""
 WORLDS: Final = {
     "links": ("moves", "messages"),
     "directory": ("moves", "messages"),
@@ -53,12 +53,12 @@ WORLDS: Final = {
     "slots": ("slots",),
     "queues": ("queues",),
 }
-"""By layer; the others are for the simulator of groups."""
+"""The simulations for each messaging layer. The other layers use the Raft simulation."""
 
 
 @dataclass(frozen=True)
 class Plant:
-    """``old`` stands once in the source of ``module``; ``new`` takes its place."""
+    """A mutant that replaces ``old``, which occurs exactly once in the source of ``module``, with ``new``."""
 
     name: str
     layer: str
@@ -67,29 +67,31 @@ class Plant:
     new: str
 
     def apply(self, source: str) -> str:
-        """The source with the bug. Raises ValueError when it does not fit."""
+        """Return the mutated source. Raise ValueError unless ``old`` occurs exactly once."""
         if source.count(self.old) != 1:
             raise ValueError(f"{self.name}: its text stands {source.count(self.old)} times in {self.module}")
         return source.replace(self.old, self.new)
 
     def lines(self) -> int:
-        """How many lines are other ones."""
+        """Return the number of lines that the mutant changes."""
         old, new = self.old.splitlines(), self.new.splitlines()
         return max(sum(line not in new for line in old), sum(line not in old for line in new))
 
     def fingerprint(self, source: str) -> str:
-        """Of what the module does with the bug: a verdict holds as long as that is the same."""
+        """Return a hash of the mutated module's behaviour. A cached verdict is valid while this stays the same."""
         return hashlib.sha256(behaviour(self.apply(source)).encode()).hexdigest()[:16]
 
 
 def behaviour(source: str) -> str:
-    """The source without what changes nothing that it does: imports, comments, docstrings, layout, and texts for
-    people, which are strings with a space in them. So a module keeps its verdicts when it moves or is reworded."""
+    """Normalize source code, so that a module keeps its verdicts when it is moved or reworded.
+
+    This strips imports, comments, docstrings, layout and human-readable text, meaning any string that contains a space.
+    """
     return ast.unparse(_Behaviour().visit(ast.parse(source)))
 
 
 class _Behaviour(ast.NodeTransformer):
-    """Takes out what ``behaviour`` leaves out."""
+    """Strips the parts of a syntax tree that ``behaviour`` ignores."""
 
     def visit_Import(self, node: ast.Import) -> ast.Pass:
         return ast.copy_location(ast.Pass(), node)
@@ -104,7 +106,7 @@ class _Behaviour(ast.NodeTransformer):
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
         if isinstance(node.func, ast.Name) and node.func.id == "Logger":
-            node.keywords = []  # the name in the log
+            node.keywords = []  # Ignore the logger's namespace.
         return self.generic_visit(node)
 
     def visit_JoinedStr(self, node: ast.JoinedStr) -> ast.AST:

@@ -6,21 +6,21 @@ from typing import Final
 
 PLANTS: Final = (
     (
-        # The leader's answers come in another order than its entries stand.
+        # The leader's replies arrive in a different order from its log entries.
         "blocks-in-order-of-their-terms",
         "multiraft.requests",
         "        if not blocks or blocks[-1].first <= first:\n",
         "        if not blocks or blocks[-1].term <= term:\n",
     ),
     (
-        # A leader that was cut off comes back to a snapshot, with proposals whose end it does not know.
+        # A partitioned leader rejoins and is sent a snapshot, while it has proposals with unknown outcomes.
         "proposals-survive-a-snapshot",
         "multiraft.applier",
         "        self._proposals.skipped(snapshot.index)\n",
         "",
     ),
     (
-        # A burst that does not fit into one message.
+        # A burst of proposals does not fit into one message.
         "rest-of-a-burst-has-the-first-outcomes",
         "multiraft.requests",
         "                self.queued, self.queued_dones = queued[at:], dones[at:]\n",
@@ -43,7 +43,7 @@ PLANTS: Final = (
         "        if first <= boots.get(boot, 0) and next(iter(boots)) == boot:\n",
     ),
     (
-        # A node whose disk is slow: reads wait for their index, and others come meanwhile.
+        # On a node with a slow disk, new reads arrive while earlier ones are waiting for their index.
         "later-reads-join-one-that-waits",
         "multiraft.requests",
         "        self._waiting.append(done)\n"
@@ -148,7 +148,7 @@ PLANTS: Final = (
         "                results.append(members)\n",
     ),
     (
-        # A member takes a snapshot, or its disk is slow, while nothing else happens.
+        # A member is installing a snapshot, or has a slow disk, while the group is otherwise idle.
         "quiet-with-a-member-that-lags",
         "multiraft.replica",
         "        if any(pr.match != last or pr.state != REPLICATE for _, pr in reached):\n",
@@ -166,7 +166,7 @@ PLANTS: Final = (
         "            self.raw.read_index(context)\n",
     ),
     (
-        # One answer was lost, or came late.
+        # One reply is lost or late.
         "answers-are-taken-in-order",
         "multiraft.requests",
         "        waiting = self._forwarded.pop(number, None)\n",
@@ -313,7 +313,7 @@ PLANTS: Final = (
         '            self.fail(dones, Unavailable("the connection to the leader was lost", outcome=known))\n',
     ),
     (
-        # A later answer of the same leader came first.
+        # A later reply from the same leader arrives first.
         "blocks-behind-a-new-one-are-not-done",
         "multiraft.requests",
         "        self._placed = deque(sorted((*blocks, block), key=lambda each: each.first))\n",

@@ -12,7 +12,7 @@ KV: Final = (
         "",
     ),
     (
-        # Of a node whose writes wait long.
+        # This affects a node whose writes stay pending for a long time.
         "snapshot-keeps-the-newest-results",
         "kv.snapshot",
         "[_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in "
@@ -42,7 +42,7 @@ KV: Final = (
         "state.sessions.all()]",
     ),
     (
-        # The clocks of two nodes were begun at different times.
+        # The clocks of two nodes have different origins.
         "time-of-a-new-leader-is-its-own",
         "coordination.lease_clock",
         "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() "

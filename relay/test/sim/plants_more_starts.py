@@ -6,7 +6,7 @@ from typing import Final
 
 GROUPS: Final = (
     (
-        # Those of members that came later are not.
+        # The incarnations of members that joined later are not remembered.
         "incarnations-of-founders-are-remembered",
         "identity",
         "        known = self.known.get(node)\n"
@@ -26,7 +26,7 @@ GROUPS: Final = (
 
 STORE: Final = (
     (
-        # Whose log it is stands in no segment that is begun in a second life.
+        # Segments that are created after a restart do not record which node owns the log.
         "marker-is-lost-in-a-second-life",
         "wal.writer",
         "            head = _Head(hard_state, snapshot if snapshot.index or snapshot.conf_state != "

@@ -9,7 +9,7 @@ from typing import Final
 
 GROUPS: Final = (
     (
-        # Two followers forward, and a frame comes twice.
+        # Two followers forward proposals, and a frame is duplicated.
         "forwards-of-one-node-are-remembered",
         "multiraft.requests",
         "        boots = self._boots.setdefault(node, {})\n",
@@ -18,7 +18,7 @@ GROUPS: Final = (
         "        boots = self._boots[node]\n",
     ),
     (
-        # A frame comes twice, the second time to a leadership that began meanwhile.
+        # A frame is duplicated, and the copy arrives after a new election.
         "forwards-are-new-to-a-new-leader",
         "multiraft.replica",
         "            self.reads.again()\n",
@@ -27,7 +27,7 @@ GROUPS: Final = (
         "                self._forwarders = ForwardedProposalFilter()\n",
     ),
     (
-        # A frame comes twice, and the first answer not at all.
+        # A frame is duplicated, and the reply to the original is lost.
         "repeated-forward-is-refused",
         "multiraft.replica",
         "        if not self._forwarders.is_new(node, frame.boot, frame.number, len(frame.data)):\n",
@@ -36,7 +36,7 @@ GROUPS: Final = (
         "            self.host.out.send_placed(node, refused)\n",
     ),
     (
-        # The leader's answer is of a term that is over.
+        # The leader's reply is from an earlier term.
         "late-place-is-not-done",
         "multiraft.inbound",
         "            index, applied = placed.index, replica.applier.index\n",
@@ -51,7 +51,7 @@ GROUPS: Final = (
         "            replica.proposals.answered(placed.number, index, term, applied, self._host.ticks)\n",
     ),
     (
-        # The leader has too much that is not committed.
+        # The leader has reached its limit of uncommitted entries.
         "place-is-told-before-it-is-taken",
         "multiraft.replica",
         "            index = self._append(frame.data)\n",
@@ -59,7 +59,7 @@ GROUPS: Final = (
         "            self._append(frame.data)\n",
     ),
     (
-        # Two answers of a leader come in another order than its entries stand.
+        # Two replies from a leader arrive in a different order from its log entries.
         "proposals-wait-for-the-place-after-the-last",
         "multiraft.requests",
         "        self._placed = deque(sorted((*blocks, block), key=lambda each: each.first))\n",
@@ -67,7 +67,7 @@ GROUPS: Final = (
         "        blocks.append(block)\n",
     ),
     (
-        # What a follower forwards behind a frame of several proposals is taken for a repetition.
+        # After a follower forwards several proposals in one frame, its next frame looks like a duplicate.
         "forwards-are-numbered-by-frames",
         "multiraft.requests",
         "        self._number += len(dones)\n",
@@ -82,7 +82,7 @@ GROUPS: Final = (
         "            self._asked, self._waiting = [], []\n",
     ),
     (
-        # A follower that is cut off from the others does not know it yet.
+        # A follower is partitioned from the others but has not noticed yet.
         "reads-of-a-quiet-group-at-once",
         "multiraft.group",
         "        else:\n"
@@ -93,21 +93,21 @@ GROUPS: Final = (
         "            replica.reads.add(done, host.ticks)\n",
     ),
     (
-        # The log is full, and what a group writes last goes out before what it wrote earlier.
+        # The log is full, and a group's latest write overtakes its earlier ones.
         "full-log-takes-the-oldest-place",
         "multiraft.log_queue",
         "        submission = waiting[-1] if waiting else None\n",
         "        submission = waiting[0] if waiting else None\n",
     ),
     (
-        # Power is lost between the end of a snapshot and the commit index behind it.
+        # The power fails after a snapshot is complete, but before the following commit index is written.
         "start-forgets-what-follows-the-snapshot",
         "multiraft.startup",
         "        snapshot.index > hard_state.commit and log.term(snapshot.index) != snapshot.term\n",
         "        snapshot.index > hard_state.commit\n",
     ),
     (
-        # A former leader that was sent a snapshot starts with its own entries in the snapshot's place.
+        # A former leader that was sent a snapshot restarts with its own entries in place of the snapshot.
         "start-with-a-snapshot-that-is-too-new",
         "multiraft.startup",
         "        snapshot.index > hard_state.commit and log.term(snapshot.index) != snapshot.term\n"
@@ -126,7 +126,7 @@ GROUPS: Final = (
         "    if log.term(snapshot.index) != snapshot.term and snapshot.index <= hard_state.commit:\n",
     ),
     (
-        # Power is lost between the end of a snapshot from the leader and its record in the log.
+        # The power fails after a snapshot from the leader is complete, but before it is recorded in the log.
         "start-from-a-snapshot-with-the-newest-term",
         "multiraft.startup",
         "        return [stores.write(number, restore=snapshot, hard_state=HardState(term, vote, snapshot.index))]\n",
@@ -154,7 +154,7 @@ GROUPS: Final = (
 
 CORE: Final = (
     (
-        # A follower and the leader itself read, and something is committed between the two.
+        # A follower and the leader both read, and an entry is committed between the two reads.
         "reads-confirmed-together-have-one-index",
         "read_only",
         "        return [self._waiting.popleft() for _ in range(count)]\n",
@@ -162,7 +162,7 @@ CORE: Final = (
         "        return [(self._waiting.popleft()[0], index) for _ in range(count)]\n",
     ),
     (
-        # What acknowledges a new leader's first entry comes after it was replaced.
+        # The acknowledgement of a new leader's first entry arrives after that leader was replaced.
         "pending-reads-need-no-confirmation",
         "reads",
         "    for m in waiting:\n"
@@ -184,14 +184,14 @@ CORE: Final = (
         "        _handle_rejection(r, m, pr)\n",
     ),
     (
-        # A leader sends a snapshot and is gone before it is written.
+        # A leader sends a snapshot, and dies before the follower has written it.
         "campaign-while-a-snapshot-is-written",
         "state",
         "        return own is not None and not own.is_learner and self.log.unstable.snapshot is None\n",
         "        return own is not None and not own.is_learner\n",
     ),
     (
-        # A link breaks again and again in one leadership, each time with something on its way.
+        # A link breaks repeatedly during one term, each time with frames in flight.
         "window-keeps-its-bytes",
         "tracker",
         "            self._window.clear()\n"
@@ -202,7 +202,7 @@ CORE: Final = (
 
 STORE: Final = (
     (
-        # A group that is idle from one start to the next but one, while the log goes on with another.
+        # One group stays idle across two restarts, while another group keeps writing to the log.
         "vote-is-lost-in-a-second-life",
         "wal.writer",
         "            hard_state, _ = log.initial_state()\n",

@@ -18,17 +18,17 @@ from relay.errors import RelayError
 
 
 class _Command:
-    """One, by its bytes."""
+    """The record of one command, which is identified by its bytes."""
 
     __slots__ = ("applied", "proposed")
 
     def __init__(self) -> None:
-        self.proposed = 0  # and not told as not done
-        self.applied: list[tuple[int, Any]] = []  # index and result
+        self.proposed = 0  # Excludes proposals that were reported as not done.
+        self.applied: list[tuple[int, Any]] = []  # The index and result of each application.
 
 
 class Promises:
-    """Those of one group, on all nodes. ``violated`` ends the run."""
+    """Checks the outcomes that one Raft group reports on all nodes. Calling ``violated`` ends the run."""
 
     __slots__ = ("_commands", "_violated", "shown")
 
@@ -36,7 +36,7 @@ class Promises:
         self._violated = violated
         self._commands: dict[bytes, _Command] = {}
         self.shown = 0
-        """The last index that anybody knows by what was told."""
+        """The highest index that any reported outcome has revealed."""
 
     def _command(self, data: bytes) -> _Command:
         found = self._commands.get(data)
@@ -45,30 +45,30 @@ class Promises:
         return found
 
     def proposed(self, data: bytes) -> None:
-        """Once more."""
+        """Count one more proposal of a command."""
         self._command(data).proposed += 1
 
     def applied(self, index: int, data: bytes, result: Any) -> None:
-        """For the first time on any node."""
+        """Record an entry when the first node applies it."""
         command = self._command(data)
         command.applied.append((index, result))
         self._count(command)
 
     def done(self, data: bytes, result: Any) -> None:
-        """Told to whoever proposed it."""
+        """Check that a result reported to the proposer belongs to an applied entry."""
         found = [index for index, had in self._command(data).applied if had == result]
         if not found:
             self._violated(f"told: {result} is the result of a command, which no such entry had")
         self.shown = max(self.shown, found[0])
 
     def not_done(self, data: bytes) -> None:
-        """Told to whoever proposed it."""
+        """Discount a proposal that was reported as not done."""
         command = self._command(data)
         command.proposed -= 1
         self._count(command)
 
     def read(self, node: int, index: int, asked: int) -> None:
-        """A node shows ``index`` to a read that was asked for when ``asked`` was known."""
+        """Check that a read at ``index`` includes ``asked``, the highest index revealed before the read began."""
         if index < asked:
             self._violated(f"told: node {node} shows {index} entries to a read, {asked} were known before it")
         self.shown = max(self.shown, index)
@@ -80,7 +80,7 @@ class Promises:
 
 
 class CheckedGroup:
-    """A group as its users see it, which compares what it tells."""
+    """Wraps a Raft group, and checks the outcomes that it reports to its users."""
 
     def __init__(self, group: RaftGroup, promises: Promises) -> None:
         self._group = group
@@ -90,7 +90,7 @@ class CheckedGroup:
         return getattr(self._group, name)
 
     def propose(self, data: bytes, done: Done) -> None:
-        """As the group."""
+        """Propose a command, and check its outcome."""
         promises = self._promises
         promises.proposed(data)
 
@@ -104,7 +104,7 @@ class CheckedGroup:
         self._group.propose(data, told)
 
     def read_index(self, done: Done) -> None:
-        """As the group."""
+        """Request a read index, and check that the read is not stale."""
         group, promises = self._group, self._promises
         asked = promises.shown
 

@@ -15,11 +15,11 @@ from relay.test.support.clusters.queue_cluster import Cluster, Node, take_over
 from relay.wire.message import Message
 
 DELAYS_S: Final = (0.0, 0.0, 0.02, 0.08)
-"""There and back is less than a new leader waits for what consumers hold."""
+"""The possible delays. A round trip is shorter than a new leader's wait for consumers to report their messages."""
 
 
 class Door:
-    """The store, as ``node`` has it."""
+    """One node's view of the shared store, which routes its writes through ``LinkedCluster.write``."""
 
     def __init__(self, cluster: LinkedCluster, node: int, store: Any) -> None:
         self._cluster = cluster
@@ -27,11 +27,11 @@ class Door:
         self._store = store
 
     def put(self, batch: Any, done: Any) -> None:
-        """As ``IQueueStore``."""
+        """Store a batch of messages after the cluster's write delay."""
         self._cluster.write(self._node, partial(self._store.put, batch, done))
 
     def settle(self, batch: Any, done: Any) -> None:
-        """As ``IQueueStore``."""
+        """Settle a batch of messages after the cluster's write delay."""
         self._cluster.write(self._node, partial(self._store.settle, batch, done))
 
     def __getattr__(self, name: str) -> Any:
@@ -39,7 +39,11 @@ class Door:
 
 
 class LinkedCluster(Cluster):
-    """``cuts``: pairs of nodes without links. ``violated(text)`` hears of a node that writes and does not lead."""
+    """A queue cluster with link and write delays. It calls ``violated(text)`` if a node writes without leading.
+
+    Attributes:
+        cuts: The pairs of nodes whose links are broken.
+    """
 
     new_clock = QuickClock
 
@@ -56,18 +60,18 @@ class LinkedCluster(Cluster):
 
     @property
     def living(self) -> list[int]:
-        """The nodes with a process."""
+        """The nodes that are running."""
         return [each for each in self.nodes if each not in self.dead]
 
     def begin(self, number: int) -> None:
-        """A new life of a node."""
+        """Start a new incarnation of a node."""
         store = self.store
         self.store = Door(self, number, store)  # type: ignore[assignment]  # for the core that is made now
         super().begin(number)
         self.store = store
 
     def run(self, seconds: float = 0.0, tick_s: float = 0.025) -> None:
-        """Let time pass."""
+        """Advance the clock by ``seconds``, one tick at a time."""
         self.clock.advance(0)
         for _ in range(math.ceil(seconds / tick_s)):
             self.clock.advance(tick_s)
@@ -75,7 +79,7 @@ class LinkedCluster(Cluster):
     # --- links ------------------------------------------------------------------------------------------------------
 
     def carry(self, source: int, node: int, take: Callable[[Node, Message], object], message: Message) -> bool:
-        """In order, after the link's delay."""
+        """Deliver a message in order, after the link's delay. Return False if the link is broken."""
         if node == source or self.dead & {node, source}:
             return super().carry(source, node, take, message)
         if frozenset((source, node)) in self.cuts:
@@ -94,7 +98,7 @@ class LinkedCluster(Cluster):
             link.popleft()[1]()
 
     def cut(self, one: int, other: int) -> None:
-        """Both notice; what was on its way is lost."""
+        """Break the links between two nodes. Both notice, and the messages in flight are lost."""
         if frozenset((one, other)) in self.cuts:
             return
         self.cuts.add(frozenset((one, other)))
@@ -105,14 +109,14 @@ class LinkedCluster(Cluster):
                 self.nodes[node].host.lost(lost)
 
     def mend(self) -> None:
-        """All links stand."""
+        """Repair all links."""
         cuts, self.cuts = self.cuts, set()
         for node in self.living:
             if any(node in each for each in cuts):
                 self.nodes[node].clients.look()
 
     def kill(self, node: int) -> None:
-        """It is gone. What it has given to the store gets there."""
+        """Kill a node. The writes that it has already submitted to the store still complete."""
         for pair in [pair for pair in self._links if node in pair]:
             del self._links[pair]
         self._handing_over = node
@@ -122,7 +126,7 @@ class LinkedCluster(Cluster):
     # --- leaders ----------------------------------------------------------------------------------------------------
 
     def elect(self, node: int) -> None:
-        """All hear that ``node`` leads (0: nobody), which serves nobody until ``open``."""
+        """Announce ``node`` as the leader, or no leader for 0. It serves no requests until ``open`` is called."""
         before, self.leader = self.leader, 0
         self.believed = dict.fromkeys(self.nodes, node)
         if before:
@@ -133,7 +137,7 @@ class LinkedCluster(Cluster):
             self.nodes[each].leadership.look()
 
     def open(self) -> None:
-        """Who was elected has caught up, and takes the queues over."""
+        """Let the elected node take over the queues, as it does once it has caught up."""
         node = next(iter(self.believed.values()), 0)
         if node in self.living:
             self.believed, self.leader = {}, node
@@ -141,14 +145,14 @@ class LinkedCluster(Cluster):
             self.nodes[node].leadership.look()
 
     def write(self, node: int, write: Callable[[], object]) -> None:
-        """In order, after ``write_s``."""
+        """Run a store write in order, after ``write_s``."""
         if node not in (self.leader, self._handing_over):
             self._violated(f"node {node} writes to queues that it does not lead")
         self._writes.append(write)
         self.clock.callLater(self.write_s, lambda: self._writes and self._writes.popleft()())
 
     def _flush(self) -> None:
-        """What a leader has begun is stored before the next one looks."""
+        """Complete the old leader's pending writes before the next leader reads the store."""
         self.clock.advance(0)
         while self._writes:
             self._writes.popleft()()

@@ -39,25 +39,30 @@ from relay.wire.message import Message
 NODES: Final = 3
 ROUNDS: Final = 3
 STEPS: Final = 60
-"""Of a round, which has a mix of its own."""
+"""The number of steps in a round. Each round has its own mix of steps."""
 QUEUES: Final = ("a", "b")
 QUIET_S: Final = 34.0
-"""Longer than any lease, and than a node that is gone is waited for."""
+"""Longer than any lease, and longer than the wait for a node that has disappeared."""
 SERVED_S: Final = 2.0
-"""Until a leader has delivered what it can."""
+"""The time for a leader to deliver everything that it can."""
 NEWS_S: Final = 1.5
-"""Until consumers are back at their leader, and nothing of before is on a link."""
+"""The time for consumers to reattach to their leader, and for all earlier frames to leave the links."""
 NEVER: Final = 1 << 30
-"""The number of no message."""
+"""A number that no message ever has."""
 RULE: Final = QueueRule(pattern="**", backoff_s_min=0.0, lease_s=5.0, absence_s=1.0, deliveries_max=1000)
 
 Place = tuple[str, int]
-"""A queue, and the number of a message."""
+"""A queue name and a message number."""
 
 
 @attrs.define
 class Asked:
-    """A request; ``about``: the body of a put, or the number of a message. ``safe``: that was held for sure."""
+    """A pending request.
+
+    Attributes:
+        about: The body of a put, or the number of the message to settle.
+        safe: Whether the client certainly still held that message when it sent the request.
+    """
 
     kind: int
     queue: str
@@ -67,7 +72,12 @@ class Asked:
 
 
 class Client:
-    """``open``: what was asked, by seq; ``held``: what it got and has not spoken of, with when."""
+    """A client that produces and consumes messages.
+
+    Attributes:
+        open: The pending requests, by sequence number.
+        held: The messages that it has received but not settled, with their delivery times.
+    """
 
     def __init__(self, node: int, guest: Guest) -> None:
         self.node = node
@@ -76,11 +86,11 @@ class Client:
         self.open: dict[int, Asked] = {}
         self.held: dict[Place, float] = {}
         self.stored: dict[str, dict[int, int]] = {}
-        """By queue and seq: the numbers of its puts."""
+        """The message numbers assigned to its puts, by queue and sequence number."""
 
 
 class World:
-    """One seed."""
+    """One run, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
@@ -94,19 +104,19 @@ class World:
         self.refused: set[int] = set()
         self.done: set[Place] = set()
         self.spoken_s: dict[Place, float] = {}
-        """Until when what a client said of an earlier delivery may have been taken for a later one."""
+        """The time until which an ack or nack of a message's earlier delivery could be applied to a later one."""
         self.delivered: set[int] = set()
         self.put_ = 0
         self.apart_s = self.fault_s = -math.inf
-        """When consumers could last not reach a leader for long, and when anything last happened to nodes."""
+        """When consumers were last cut off from the leader for long, and when the last fault occurred."""
 
     @property
     def now_s(self) -> float:
-        """Since the beginning."""
+        """The simulated time since the start of the run."""
         return float(self.cluster.clock.seconds())
 
     def run(self) -> list[str]:
-        """What was violated."""
+        """Run the simulation and return the violations."""
         dice, cluster = self.dice, self.cluster
         for _ in range(ROUNDS):
             cluster.write_s = dice.choice(DELAYS_S)
@@ -124,12 +134,12 @@ class World:
         return self.violations
 
     def check(self, holds: object, text: str) -> None:
-        """Note what does not."""
+        """Record a violation unless ``holds`` is true."""
         if not holds:
             self.violations.append(f"{self.now_s:.3f} s: {text}")
 
     def pass_time(self, seconds: float, tick_s: float = 0.025) -> None:
-        """Clients look every few ticks."""
+        """Advance the clock, and let the clients read every few ticks."""
         cluster, parts = self.cluster, max(1, round(seconds / tick_s / 4))
         for _ in range(parts):
             cluster.run(seconds / parts, tick_s)
@@ -145,13 +155,13 @@ class World:
             self.check(max(joins.values(), default=0) < 2, f"node {node} asks twice at once for one consumer")
 
     def safe(self, client: Client, place: Place) -> bool:
-        """Whether nothing can have taken the message from it."""
+        """Return whether the client certainly still holds the lease on a message."""
         since_s = client.held.get(place, -math.inf)
         after_s = max(self.apart_s + NEWS_S, self.spoken_s.get(place, -math.inf))
         return since_s > after_s and self.now_s < since_s + RULE.lease_s - NEWS_S
 
     def take(self, client: Client) -> None:
-        """What came."""
+        """Handle the frames that a client has received."""
         for message in client.guest.take() if client.guest.got else ():
             if message.kind == kinds.PUSH:
                 self._delivered(client, message)
@@ -201,7 +211,7 @@ class World:
     # --- clients ----------------------------------------------------------------------------------------------------
 
     def ask(self, client: Client, kind: int, queue: str, about: int = 0, **more: Any) -> None:
-        """A request."""
+        """Send a request, and record it as pending."""
         asked = Asked(kind, queue, about, self.now_s, self.safe(client, (queue, about)))
         if kind == kinds.PUSH:
             client.open[client.guest.send(kind, "job", b"%d" % about, queue=queue)] = asked
@@ -209,7 +219,7 @@ class World:
             client.open[client.guest.send(kind, queue, **more)] = asked
 
     def come(self, share: float = 0.6) -> None:
-        """A client consumes, on whatever node lives."""
+        """Add a client on a running node. It consumes from each queue with probability ``share``."""
         node = self.dice.choice(self.cluster.living)
         client = Client(node, self.cluster.nodes[node].core.guest(f"u{self.counts['come']}"))
         self.clients.append(client)
@@ -219,13 +229,13 @@ class World:
                 self.ask(client, kinds.CONSUME, queue, credits=client.credits[queue])
 
     def put(self, queue: str = "") -> None:
-        """A message."""
+        """Enqueue a message from a random client."""
         if self.clients:
             self.put_ += 1
             self.ask(self.dice.choice(self.clients), kinds.PUSH, queue or self.dice.choice(QUEUES), self.put_)
 
     def settle(self) -> None:
-        """Some of what somebody holds is done, or refused."""
+        """Acknowledge or reject some of the messages that a random client holds."""
         holding = [each for each in self.clients if each.held]
         if holding:
             client = self.dice.choice(holding)
@@ -233,18 +243,18 @@ class World:
                 self.speak(client, kinds.ACK if self.dice.random() < 0.8 else kinds.NACK, place)
 
     def speak(self, client: Client, kind: int, place: Place) -> None:
-        """It holds the message no more."""
+        """Send an ack or nack for a message, after which the client no longer holds it."""
         self.ask(client, kind, *place, offset=place[1])
         client.held.pop(place, None)
         self.spoken_s[place] = math.inf
 
     def err(self) -> None:
-        """A client acknowledges what it never got."""
+        """Acknowledge a message that the client never received."""
         if self.clients:
             self.speak(self.dice.choice(self.clients), kinds.ACK, (self.dice.choice(QUEUES), NEVER))
 
     def leave(self) -> None:
-        """A client's connection is lost, rather of one that waits for something."""
+        """Break a client's connection, preferring a client that has pending requests."""
         if self.clients:
             client = self.dice.choice([each for each in self.clients if each.open] or self.clients)
             self.clients.remove(client)
@@ -253,46 +263,46 @@ class World:
     # --- faults -----------------------------------------------------------------------------------------------------
 
     def lead(self) -> None:
-        """A node leads, perhaps the same again."""
+        """Make a random node the leader immediately. It may be the current leader."""
         self.cluster.elect(self.dice.choice(self.cluster.living))
         self.cluster.open()
 
     def elect(self) -> None:
-        """A node is elected and has to catch up, or none is."""
+        """Elect a node that still has to catch up, or leave the cluster without a leader."""
         self.cluster.elect(self.dice.choice([0, *self.cluster.living]))
 
     def open(self) -> None:
-        """It has caught up."""
+        """Let the elected node finish catching up."""
         self.cluster.open()
 
     def cut(self) -> None:
-        """Two nodes have no links."""
+        """Break the links between two random nodes."""
         self.cluster.cut(*self.dice.sample(list(self.cluster.nodes), 2))
         self.apart_s = self.now_s
 
     def mend(self) -> None:
-        """All have."""
+        """Repair all links."""
         self.cluster.mend()
 
     def wait(self) -> None:
-        """For about as long as a request waits for a leader."""
+        """Wait for about as long as a request waits for a leader."""
         self.pass_time(self.dice.choice((9.5, 11.0)), 0.05)
         self.apart_s = self.now_s
 
     def kill(self, node: int = 0) -> None:
-        """A node dies with its clients; the last one does not."""
+        """Kill a node and its clients, unless it is the last one running."""
         if len(self.cluster.living) > 1:
             node = node or self.dice.choice(self.cluster.living)
             self.clients = [each for each in self.clients if each.node != node]
             self.cluster.kill(node)
 
     def begin(self) -> None:
-        """It comes back."""
+        """Restart a dead node."""
         if self.cluster.dead:
             self.cluster.begin(self.dice.choice(sorted(self.cluster.dead)))
 
     def mute(self) -> None:
-        """What the leader answers is lost, until it dies."""
+        """Drop the leader's replies for a moment, and then kill it."""
         node = self.cluster.leader
         if node and len(self.cluster.living) > 1:
             self.cluster.mute.add(node)
@@ -305,7 +315,7 @@ class World:
     # --- the end of a round -----------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """All nodes live and somebody leads, if possible who did; everybody is done with everything."""
+        """Restart all nodes and drain the queues, keeping the current leader if there is one."""
         cluster = self.cluster
         cluster.mend()
         cluster.open()
@@ -323,7 +333,7 @@ class World:
             self.work()
 
     def work(self) -> None:
-        """Everybody acknowledges what it holds, until no more comes."""
+        """Have all clients acknowledge their messages until no more arrive."""
         for _ in range(self.put_):
             if not any(each.held for each in self.clients):
                 return
@@ -333,7 +343,7 @@ class World:
             self.pass_time(0.1, 0.1)
 
     def judge(self) -> None:
-        """What must hold now."""
+        """Check what must hold at the end of a round."""
         cluster = self.cluster
         for client in self.clients:
             self.check(not client.open, f"a client of node {client.node} waits for {client.open}")
@@ -360,7 +370,7 @@ class World:
         self._serve_all()
 
     def _serve_all(self) -> None:
-        """As many messages as there are credits."""
+        """Enqueue one message per credit, and check that every consumer's credit is used up."""
         wanted = [Counter(each.credits) for each in self.clients]
         for queue in sum(wanted, Counter()).elements():
             self.put(queue)

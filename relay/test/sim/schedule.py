@@ -11,7 +11,7 @@ from typing import Any
 
 
 class Event:
-    """A call to be made. Once made or cancelled ``function`` is None."""
+    """A scheduled call. ``function`` is None once it has run or been cancelled."""
 
     __slots__ = ("arguments", "at_s", "function", "life", "node")
 
@@ -24,47 +24,47 @@ class Event:
         self.function = function
         self.arguments = arguments
 
-    # IDelayedCall, as far as it is used
+    # The parts of IDelayedCall that relay uses.
 
     def cancel(self) -> None:
-        """Do not call."""
+        """Cancel the call."""
         self.function = None
 
     def active(self) -> bool:
-        """Still to come."""
+        """Return whether the call is still pending."""
         return self.function is not None
 
     def getTime(self) -> float:  # noqa: N802 - Twisted's name
-        """When, in the schedule's time."""
+        """Return when the call is due, in the schedule's time rather than the node's."""
         return self.at_s
 
 
 class Schedule:
-    """All events to come."""
+    """The queue of pending events, ordered by time."""
 
     __slots__ = ("_heap", "_number", "count", "now_s")
 
     def __init__(self) -> None:
         self.now_s = 0.0
-        self.count = 0  # events that happened
+        self.count = 0  # The number of events that have run.
         self._heap: list[tuple[float, int, Event]] = []
         self._number = 0
 
     def later(self, delay_s: float, node: Any, function: Callable[..., object], *arguments: Any) -> Event:
-        """Call ``function`` in ``delay_s``, for ``node`` (None: for nobody) if it still lives the same life then."""
+        """Schedule a call after ``delay_s``. If ``node`` is given, drop the call if its incarnation ends first."""
         event = Event(self.now_s + delay_s, node, function, arguments)
         self._number += 1
         heappush(self._heap, (event.at_s, self._number, event))
         return event
 
     def again(self, event: Event, at_s: float) -> None:
-        """``event`` does not happen now but at ``at_s``."""
+        """Postpone ``event`` until ``at_s``."""
         event.at_s = at_s
         self._number += 1
         heappush(self._heap, (at_s, self._number, event))
 
     def run(self, until_s: float) -> None:
-        """All events up to ``until_s``. Those of a node happen through its ``enter``."""
+        """Run all events up to ``until_s``. A node's events run through its ``enter`` method."""
         heap = self._heap
         while heap and heap[0][0] <= until_s:
             at_s, _, event = heappop(heap)
@@ -88,7 +88,7 @@ class Schedule:
 
 
 class NodeClock:
-    """The clock of one life of a node: it runs at ``rate`` seconds a second."""
+    """The clock of one incarnation of a node. It advances by ``rate`` seconds per simulated second."""
 
     __slots__ = ("_node", "_schedule", "_since_s", "_started_s", "rate")
 
@@ -100,9 +100,9 @@ class NodeClock:
         self.rate = rate
 
     def seconds(self) -> float:
-        """The time here."""
+        """Return the node's local time."""
         return self._started_s + (self._schedule.now_s - self._since_s) * self.rate
 
     def callLater(self, delay: float, function: Callable[..., object], *arguments: Any) -> Event:
-        """As IReactorTime has it."""
+        """Schedule a call after ``delay`` seconds of the node's local time."""
         return self._schedule.later(delay / self.rate, self._node, function, *arguments)

@@ -11,7 +11,7 @@ from relay.test.sim.worlds import Found, run, seeds_of
 
 
 def tell(name: str, seeds: Iterable[int], runs: Iterable[Found]) -> int:
-    """Print what the runs of these seeds have found; how many found something."""
+    """Print the violations and a summary of these runs. Return the number of seeds that failed."""
     began, done, bad, counts = time.monotonic(), 0, 0, Counter[str]()
     for seed, found in zip(seeds, runs, strict=False):
         done += 1
@@ -25,7 +25,7 @@ def tell(name: str, seeds: Iterable[int], runs: Iterable[Found]) -> int:
 
 
 def main(name: str, about: str | None, seeds: str) -> int:
-    """The command of one world; the exit status is 1 when a seed found something."""
+    """Run one simulation's command line. Return the exit status, which is 1 if any seed failed."""
     parser = argparse.ArgumentParser(prog=f"python -m relay.test.sim.{name}", description=about)
     parser.add_argument("--seeds", default=seeds, metavar="N or N-M", type=seeds_of)
     chosen = parser.parse_args().seeds

@@ -16,12 +16,12 @@ Run = Callable[[Recipe], Report]
 
 
 def run_recipe(recipe: Recipe) -> Report:
-    """One run."""
+    """Run the Raft simulation once."""
     return World(recipe).run()
 
 
 def shrink(report: Report, *, budget_s: float = 60.0, run: Run = run_recipe) -> Report:
-    """The smallest failing run found within ``budget_s`` of real time; it begins from ``report``, which failed."""
+    """Return the smallest failing run found within ``budget_s`` of real time, starting from the failed ``report``."""
     assert report.violation
     deadline = time.monotonic() + budget_s
     best = report
@@ -35,7 +35,7 @@ def shrink(report: Report, *, budget_s: float = 60.0, run: Run = run_recipe) -> 
             best = found
         return bool(found.violation)
 
-    # It need not run on after the moment of the violation.
+    # Nothing after the violation is needed.
     fails(attrs.evolve(best.recipe, seconds=min(best.recipe.seconds, best.simulated_s + 0.01)))
     changed = True
     while changed and time.monotonic() < deadline:
@@ -52,7 +52,7 @@ def shrink(report: Report, *, budget_s: float = 60.0, run: Run = run_recipe) -> 
 
 
 def command_of(recipe: Recipe) -> str:
-    """What runs it again."""
+    """Return the command line that replays a recipe."""
     kinds = ",".join(recipe.kinds) or "none"
     return (
         f"python -m relay.test.sim --seed {recipe.seed} --nodes {recipe.nodes} --seconds {recipe.seconds:.6f} "

@@ -43,12 +43,12 @@ STEPS: Final = 120
 CHANNELS: Final = ("a", "b", "c")
 QUEUES: Final = ("q", "r")
 QUIET_S: Final = 12.0
-"""Longer than a command waits for its outcome."""
+"""Longer than a command's timeout."""
 TIMEOUTS_S: Final = (SLOT_OPTIONS.timeout_s, 0.1, 0.4)
 
 
 class World:
-    """One seed."""
+    """One run, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
@@ -58,22 +58,22 @@ class World:
             clock=QuickClock(), snapshot_log_bytes=self.dice.choice((2000, 1 << 24)),
         )  # fmt: skip
         self.waiting: dict[int, list[HistoryAppend]] = defaultdict(list)
-        """What the present life of each node was given."""
+        """The publications submitted to the current incarnation of each node."""
         self.last: Counter[str] = Counter()
-        """The highest offset that was acknowledged."""
+        """The highest acknowledged offset of each channel."""
         self.violations: list[str] = []
         self.counts: Counter[str] = Counter()
         self.published: list[tuple[int, HistoryAppend]] = []
-        """With the node, in the order in which they were sent."""
+        """Every publication and its node, in the order of submission."""
         self.put_: list[QueuePut] = []
         self.told: list[tuple[int, dict[str, list[tuple[int, bytes]]]]] = []
-        """What each life of a node told."""
+        """The events that each incarnation of a node delivered, by channel."""
         self.number = 0
         for node in self.cluster.nodes:
             self.follow(node)
 
     def run(self) -> list[str]:
-        """What was violated."""
+        """Run the simulation and return the violations."""
         try:
             for _ in range(STEPS):
                 step = self.dice.choices(*zip(*STEPS_BY_WEIGHT, strict=True))[0]
@@ -88,19 +88,19 @@ class World:
         return self.violations
 
     def check(self, holds: object, text: str) -> None:
-        """Note what does not."""
+        """Record a violation unless ``holds`` is true."""
         if not holds:
             self.violations.append(text)
 
     def frame(self) -> bytes:
-        """One that nothing else has."""
+        """Return a unique payload."""
         self.number += 1
         return b"%d" % self.number + bytes(self.dice.choice((0, 0, 300)))
 
     # --- clients ----------------------------------------------------------------------------------------------------
 
     def publish(self) -> None:
-        """Some publications of one turn, of whatever node runs."""
+        """Submit a batch of publications on a random running node, sometimes reusing an idempotency key."""
         node = self.dice.choice([*self.cluster.nodes])
         batch = []
         for _ in range(self.dice.randint(1, 4)):
@@ -114,7 +114,7 @@ class World:
         self.send(node, batch)
 
     def send(self, node: int, batch: list[HistoryAppend]) -> None:
-        """In one turn."""
+        """Submit a batch on ``node`` within one reactor iteration."""
         self.published += [(node, each) for each in batch]
         self.waiting[node] += batch
         self.cluster.nodes[node].history.append(batch, self._stored)
@@ -128,10 +128,10 @@ class World:
         _answered(batch)
 
     def read(self) -> None:
-        """Some node catches up, and says how far a channel goes."""
+        """Let a random node catch up, and check that it has a channel's last acknowledged offset."""
         node, channel = self.dice.choice([*self.cluster.nodes]), self.dice.choice(CHANNELS)
         if not self.cluster.nodes[node].slots.table:
-            return  # it has not heard yet which groups there are
+            return  # The node has not received the table of Raft groups yet.
         slot, least = self.cluster.slot(node, channel), self.last[channel]
 
         def found(page: HistoryResult) -> None:
@@ -144,11 +144,11 @@ class World:
         slot.catch_up(caught_up)
 
     def append(self, channel: str, frame: bytes, key: str, digest: int) -> HistoryAppend:
-        """One on its way."""
+        """Build a request to append a publication."""
         return HistoryAppend("r", channel, frame, NOW_MS, Retention(100_000), key=key, digest=digest, context=[])
 
     def put(self) -> None:
-        """A message for a queue."""
+        """Enqueue a message on a random node."""
         node = self.dice.choice([*self.cluster.nodes])
         put = QueuePut("r", self.dice.choice(QUEUES), self.frame(), NOW_MS, context=[])
         self.put_.append(put)
@@ -157,30 +157,30 @@ class World:
     # --- faults -----------------------------------------------------------------------------------------------------
 
     def kill(self) -> None:
-        """A node dies; the last one does not."""
+        """Kill a random node, unless it is the last one running."""
         if len(self.cluster.nodes) > 1:
             self.remember(node := self.dice.choice([*self.cluster.nodes]))
             self.waiting.pop(node, None)
             self.cluster.kill(node)
 
     def restart(self) -> None:
-        """One that is down comes back."""
+        """Restart a dead node."""
         down = [node for node in self.cluster.groups.members if node not in self.cluster.nodes]
         if down:
             self.cluster.start(node := self.dice.choice(down))
             self.follow(node)
 
     def cut(self) -> None:
-        """Two nodes have no link."""
+        """Break the link between two random nodes."""
         self.cluster.groups.cut(*self.dice.sample(range(1, NODES + 1), 2))
 
     def deafen(self) -> None:
-        """What one node sends to another is lost, or what all send to it: it proposes, and hears no outcome."""
+        """Drop the frames to a node from one peer or from all, so that it can propose but never learns the outcome."""
         node, *others = self.dice.sample(range(1, NODES + 1), self.dice.choice((2, NODES)))
         self.cluster.groups.mute.update((other, node) for other in others)
 
     def mend(self) -> None:
-        """All links stand."""
+        """Repair all links."""
         self.cluster.groups.mute.clear()
         for cut in list(self.cluster.groups.cuts):
             self.cluster.groups.cuts.discard(cut)
@@ -188,22 +188,22 @@ class World:
             self.cluster.groups.link(node)
 
     def transfer(self) -> None:
-        """A leader hands over."""
+        """Transfer the leadership of the groups that a random node leads."""
         for slot in self.some_slots():
             if slot.group.leading:
                 slot.group.transfer(0, _nothing)
 
     def snapshot(self) -> None:
-        """Snapshots are taken."""
+        """Take a snapshot of every group on a random node."""
         for slot in self.some_slots():
             slot.group.take_snapshot(_nothing)
 
     def some_slots(self) -> list[Any]:
-        """Groups of a node."""
+        """Return the slots (shards) of a random node."""
         return list(self.cluster.nodes[self.dice.choice([*self.cluster.nodes])].slots)
 
     def follow(self, node: int) -> None:
-        """A node that takes over the state of another says so, and tells its channels anew from there."""
+        """Start a new record of delivered events whenever ``node`` reports a gap after installing a snapshot."""
         life = self.cluster.nodes[node]
 
         def skipped(theirs: Callable[[str, str], bool]) -> None:
@@ -212,13 +212,13 @@ class World:
         life.slots.on_skipped.append(skipped)
 
     def remember(self, node: int) -> None:
-        """What this life of a node has told."""
+        """Save the events that the current incarnation of ``node`` has delivered."""
         self.told.append((node, self.cluster.nodes[node].told))
 
     # --- the end ----------------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """Everybody is there, and everything has its outcome."""
+        """Repair all faults, wait for the pending requests, and check that every node accepts writes."""
         self.mend()
         while len(self.cluster.nodes) < NODES:
             self.restart()
@@ -235,7 +235,7 @@ class World:
             self.check(not self.cluster.nodes[node].refused, f"node {node}: {self.cluster.nodes[node].refused}")
 
     def settle(self) -> None:
-        """Until everything has its outcome, and a moment more."""
+        """Run until every publication has an outcome, and then for one more second."""
         groups = self.cluster.groups
         until_s = groups.clock.seconds() + QUIET_S
         given = [each for batch in self.waiting.values() for each in batch]
@@ -245,7 +245,7 @@ class World:
         groups.run(1.0)
 
     def judge(self) -> None:
-        """What must hold now."""
+        """Check what must hold at the end of the run."""
         for channel in CHANNELS:
             pages = [self.cluster.read(node, channel, limit=100_000) for node in self.cluster.nodes]
             kept = [[(each.offset, each.frame) for each in page.publications] for page in pages]
@@ -311,7 +311,7 @@ def _keep(found: dict[int, list[Any]], node: int, items: Any) -> None:
 
 
 def _nothing(*arguments: object) -> None:
-    """The outcome is seen."""
+    """Ignore the outcome of a leadership transfer or a snapshot."""
 
 
 if __name__ == "__main__":

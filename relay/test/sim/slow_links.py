@@ -19,17 +19,17 @@ from relay.test.sim.move_invariants import MoveInvariants
 from relay.test.support.clusters.message_cluster import MemoryTransport, MessageCluster
 
 DELAYS_S: Final = (0.0, 0.0, 0.005, 0.02, 0.08)
-"""There and back is less than anybody waits for an answer: such links are slow, not broken."""
+"""The possible latencies. A round trip is shorter than every timeout, so these links are slow but not broken."""
 DIAL_S: Final = (0.0, 0.01, 0.1, 0.6)
-"""Until a link stands to or from a node that has started."""
+"""The possible delays until a link to or from a restarted node is up."""
 AHEAD_S: Final = (-3600.0, 0.0, 0.0, 3600.0)
 MEETING_S: Final = 3.0
 CROWDED_S: Final = 0.09
-"""So long other traffic fills more than half of a node's links: less than anybody waits to be heard of."""
+"""How long other traffic fills over half of a node's link buffers. It is shorter than any wait for an announcement."""
 
 
 class SlowTransport(MemoryTransport):
-    """Frames arrive in order, each after the delay that its link had when it was sent."""
+    """Delivers frames in order, each after the delay that its link had when it was sent."""
 
     cluster: SlowCluster
 
@@ -39,7 +39,7 @@ class SlowTransport(MemoryTransport):
         self._due_s: dict[int, deque[float]] = defaultdict(deque)
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
-        """Put it on its way."""
+        """Schedule the delivery of a frame. Return False if the link is down."""
         link = self.links.get(node)
         if link is None:
             return False
@@ -51,7 +51,7 @@ class SlowTransport(MemoryTransport):
         return True
 
     def carry(self, node: int) -> None:
-        """What is due arrives."""
+        """Deliver the frames that are due, and check the invariants after each one."""
         due_s, cluster = self._due_s[node], self.cluster
         while due_s and due_s[0] <= cluster.clock.seconds() and node not in self.held:
             due_s.popleft()
@@ -62,21 +62,26 @@ class SlowTransport(MemoryTransport):
                 cluster.moves.look()
 
     def waiting_bytes(self, node: int, lane: int) -> int:
-        """What a held link has taken, and other traffic."""
+        """Return the bytes buffered on a stalled link, plus any simulated congestion."""
         cluster = self.cluster
         crowded = cluster.clock.seconds() < cluster.crowded_until_s[self.node]
         return super().waiting_bytes(node, lane) + crowded * cluster.options.queue_bytes_max * 2 // 3
 
     def cut(self, node: int) -> None:
-        """It is gone, with what was on its way."""
+        """Break the link to ``node``, dropping the frames in flight."""
         self._due_s[node].clear()
         with self.cluster.links.losing(self.node, node):
             super().cut(node)
 
 
 class SlowCluster(MessageCluster):
-    """``down``: nodes without a process; ``stopping``: those that were told to stop; ``whole_from_s``: from when on
-    nothing is left of links that broke."""
+    """A cluster with slow links, whose nodes can be stopped, killed and restarted.
+
+    Attributes:
+        down: The nodes that are not running.
+        stopping: The nodes that are shutting down.
+        whole_from_s: The time from which broken links no longer have any effect.
+    """
 
     new_clock = QuickClock
 
@@ -85,7 +90,7 @@ class SlowCluster(MessageCluster):
         self.links, self.moves = LinkInvariants(self, self.violated), MoveInvariants(self, self.violated)
         self.whole_from_s = 0.0
         self.overdue: Callable[[], object] = lambda: None
-        """Called when a node stops because ``timing.handover_s`` is over."""
+        """Called when a stopping node exits because ``timing.handover_s`` has elapsed."""
         self.crowded_until_s: dict[int, float] = defaultdict(lambda: -math.inf)
         self.dice = Random(seed)
         self.delays_s: dict[tuple[int, int], float] = defaultdict(float)
@@ -94,56 +99,56 @@ class SlowCluster(MessageCluster):
         super().__init__(nodes, config, seed)
 
     def violated(self, text: str) -> None:
-        """A promise is broken."""
+        """Record a violation, with the current time."""
         self.violations.append(f"{self.clock.seconds():.3f} s: {text}")
 
     @property
     def strict(self) -> bool:
-        """Whether everything has to go as planned."""
+        """Whether the invariants that assume unbroken links apply now."""
         return bool(self.clock.seconds() >= self.whole_from_s)
 
     @property
     def running(self) -> list[int]:
-        """The nodes that take clients."""
+        """The nodes that accept clients."""
         return [node for node in self.cores if node not in self.down | self.stopping]
 
     @property
     def whole(self) -> bool:
-        """Whether all nodes run, and have met."""
+        """Whether all nodes are running and have finished their start-up synchronization."""
         met = all(each.delivery.meeting.over for each in self.messages.values())
         return met and len(self.running) == len(self.cores)
 
     def begin(self, node: int) -> None:
-        """A new life of ``node``, without links, on a machine with a clock of its own."""
+        """Start a new incarnation of ``node``, with no links and a random clock offset."""
         super().begin(node)
         self.moves.begins(node)
         self.cores[node].ahead = self.dice.choice(AHEAD_S)
 
     def transport(self, node: int) -> MemoryTransport:
-        """Slow ones."""
+        """Create a node's ``SlowTransport``."""
         return SlowTransport(self, node)
 
     def slow_down(self) -> None:
-        """One link has another delay from now on, and perhaps the one back, too."""
+        """Change the latency of a random link, sometimes in both directions."""
         source, target = self.dice.sample(list(self.cores), 2)
         self.delays_s[source, target] = self.dice.choice(DELAYS_S)
         if self.dice.random() < 0.5:
             self.delays_s[target, source] = self.delays_s[source, target]
 
     def crowd(self) -> None:
-        """The links of a node are busy for a moment, unless they just were."""
+        """Congest a random node's links briefly, unless they were congested just now."""
         node, now_s = self.dice.choice(list(self.cores)), self.clock.seconds()
         if now_s > self.crowded_until_s[node] + CROWDED_S:
             self.crowded_until_s[node] = now_s + CROWDED_S
 
     def kill(self, node: int) -> None:
-        """The process of ``node`` is gone."""
+        """Kill ``node``, after notifying the invariant checkers."""
         self.links.dies(node)
         self.moves.dies(node)
         super().kill(node)
 
     def restart(self, node: int) -> None:
-        """SIGTERM, and a start when it has ended."""
+        """Stop a node gracefully, as SIGTERM does, and then start it again."""
         core = self.cores[node]
         moves = core.hub.migrations
         assert moves is not None
@@ -160,7 +165,7 @@ class SlowCluster(MessageCluster):
         stopped.addCallback(lambda _: self.clock.callLater(0, end))
 
     def crash(self, node: int) -> None:
-        """SIGKILL, and a start."""
+        """Kill a node, as SIGKILL does, and then start it again."""
         self.stopping.discard(node)
         self.down.add(node)
         self.kill(node)

@@ -24,7 +24,7 @@ SECONDS = 5.0
 
 
 class SeedTests(SynchronousTestCase):
-    """Whole runs."""
+    """Complete runs of the Raft simulation."""
 
     def test_deterministic(self) -> None:
         """The same seed gives the same events, frame by frame, and the same outcomes; another seed gives others."""
@@ -59,10 +59,10 @@ class SeedTests(SynchronousTestCase):
 
 
 class PlantTests(SynchronousTestCase):
-    """Planted bugs."""
+    """The mutants apply cleanly, and the simulator catches them."""
 
     def caught(self, name: str) -> str:
-        """What the simulator says of a plant, in a process of its own."""
+        """Run the simulator against a mutant in a child process, and return the violation that it reports."""
         command = [sys.executable, "-m", "relay.test.sim.until_caught", "--plant", name, "1-8", "5"]
         done = subprocess.run(command, capture_output=True, text=True, check=True, cwd=ROOT, timeout=300)
         found: str = json.loads(done.stdout.splitlines()[-1])["caught"]
@@ -103,7 +103,7 @@ class PlantTests(SynchronousTestCase):
 
 
 class ShrinkTests(SynchronousTestCase):
-    """A failing recipe made smaller."""
+    """Minimizing a failing recipe."""
 
     def test_smallest(self) -> None:
         """What is not needed for the failure is left out: kinds of faults, time and operations."""
@@ -119,14 +119,14 @@ class ShrinkTests(SynchronousTestCase):
 
 
 class HistoryTests(SynchronousTestCase):
-    """The judgement on the history of one key."""
+    """The linearizability check of one key's history."""
 
     def put(self, value: bytes, before: tuple[bytes, int] | None, called: int, returned: int | None) -> Operation:
-        """A write that found ``before``."""
+        """Build a write whose reply showed ``before`` as the previous state."""
         return Operation("put", (value,), before, called, returned)
 
     def get(self, value: bytes, version: int, called: int) -> Operation:
-        """A read."""
+        """Build a read that returned ``value`` and ``version``."""
         return Operation("get", None, (value, version), called, called + 1)
 
     def test_explained(self) -> None:

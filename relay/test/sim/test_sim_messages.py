@@ -13,7 +13,7 @@ SEEDS = range(1, 7)
 
 
 class MessageSimulation(SynchronousTestCase):
-    """Some seeds; ``python -m relay.test.sim.messages`` runs more."""
+    """Runs a few seeds; ``python -m relay.test.sim.messages`` runs more."""
 
     def test_seeds(self):
         """Nothing is violated, whatever links and nodes do."""

@@ -13,7 +13,7 @@ SEEDS = range(1, 5)
 
 
 class MoveSimulation(SynchronousTestCase):
-    """Some seeds; ``python -m relay.test.sim.moves`` runs more."""
+    """Runs a few seeds; ``python -m relay.test.sim.moves`` runs more."""
 
     def test_seeds(self):
         """Nothing is lost, doubled or out of order, whoever moves and whichever node is restarted."""

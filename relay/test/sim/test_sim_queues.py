@@ -13,7 +13,7 @@ SEEDS = range(1, 7)
 
 
 class QueueSimulation(SynchronousTestCase):
-    """Some seeds; ``python -m relay.test.sim.queues`` runs more."""
+    """Runs a few seeds; ``python -m relay.test.sim.queues`` runs more."""
 
     def test_seeds(self):
         """Nothing is lost, left or done twice, whoever leads."""

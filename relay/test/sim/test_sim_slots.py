@@ -11,7 +11,7 @@ from relay.test.sim.slots import World
 
 
 class SlotSimulation(SynchronousTestCase):
-    """Two seeds; ``python -m relay.test.sim.slots`` runs more."""
+    """Runs two seeds; ``python -m relay.test.sim.slots`` runs more."""
 
     def test_seeds(self):
         """Nothing acknowledged is lost, doubled or out of order, whatever nodes and links do."""

@@ -12,8 +12,12 @@ from relay.wire.message import Message
 
 
 class Traveller:
-    """``core()`` gives the node of its next connection. ``welcome``: the first one; ``lost``: a later one said that
-    its session is gone."""
+    """A client that reconnects to whichever node ``core()`` returns, and resumes its session there.
+
+    Attributes:
+        welcome: The first welcome frame that it received.
+        lost: Whether a later welcome reported that the session no longer exists.
+    """
 
     def __init__(self, user: str, core: Callable[[], Core]) -> None:
         self.user = user
@@ -21,21 +25,21 @@ class Traveller:
         self.lost = False
         self.resumed = 0
         self.here = False
-        """It was welcomed on its connection, which carries."""
+        """Whether the current connection works and has completed its handshake."""
         self.guest: Guest | None = None
         self.cores: list[Core] = []
-        """Those that it has connected to."""
+        """The nodes that it has connected to, in order."""
         self._core = core
         self._seq = self._received = 0
         self._sent: list[tuple[int, str, object, dict[str, Any]]] = []
 
     @property
     def session(self) -> str:
-        """Its id."""
+        """The session ID, or "" before the first welcome."""
         return "" if self.welcome is None else self.welcome.session
 
     def connect(self) -> None:
-        """Say hello on a new connection."""
+        """Open a new connection and send the handshake request."""
         said: dict[str, object] = {"user": self.user, "device": "phone", "features": ["resume"]}
         if self.welcome is not None:
             said["resume"] = Resume(self.welcome.session, self.welcome.secret, self._received)
@@ -44,7 +48,7 @@ class Traveller:
         self.guest.send(kinds.HELLO, "", said, seq=0)
 
     def drop(self) -> Guest:
-        """The connection carries nothing any more, and what was on its way is lost. Its node does not know yet."""
+        """Break the connection without notifying the node, and return it. The frames in flight are lost."""
         guest = self.guest
         assert guest is not None
         guest.peer.broken = True
@@ -52,19 +56,19 @@ class Traveller:
         return guest
 
     def send(self, kind: int, name: str = "", body: object = None, **more: Any) -> None:
-        """A frame of the session: now, or when it is back."""
+        """Send a session frame now, or after resuming if the client is disconnected."""
         self._sent.append((kind, name, body, {"seq": 0, **more}))
         if self.here and self.guest is not None and self.guest.peer.closed is None:
             self.guest.send(kind, name, body, **self._sent[-1][3])
 
     def ask(self, kind: int, name: str = "", body: object = None, **more: Any) -> int:
-        """One that wants an answer; its ``seq``."""
+        """Send a request, and return its sequence number."""
         self._seq += 1
         self.send(kind, name, body, seq=self._seq, **more)
         return self._seq
 
     def read(self) -> Iterator[Message]:
-        """The frames of the session that have come, and a goodbye."""
+        """Yield the session frames and any goodbye that have arrived. Welcomes and pings are handled here."""
         guest = self.guest
         while guest is not None and guest is self.guest and guest.got and not self.lost:
             message = guest.got.pop(0)

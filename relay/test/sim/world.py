@@ -31,7 +31,7 @@ LOOK_S = 0.25
 
 @attrs.frozen
 class Recipe:
-    """All that decides a run. ``rate``: operations a second."""
+    """The parameters that fully determine a run. ``rate`` is in operations per second."""
 
     seed: int
     seconds: float = 30.0
@@ -42,7 +42,7 @@ class Recipe:
 
 @attrs.define
 class Report:
-    """What came of a run."""
+    """The result and statistics of a run."""
 
     recipe: Recipe
     violation: str = ""
@@ -57,7 +57,7 @@ class Report:
 
 
 class World:
-    """See the module. ``run`` once."""
+    """The nodes, network, clients and faults of one Raft simulation. Call ``run`` only once."""
 
     def __init__(self, recipe: Recipe, *, verbose: bool = False) -> None:
         self.recipe = recipe
@@ -65,7 +65,8 @@ class World:
         self.digest = hashlib.blake2b(digest_size=16)
         self.failed: BaseException | None = None
         self.faults_counted: Counter[str] = Counter()
-        # What ended lives left behind: if it were collected, coroutines that wait for ever would be closed, and run on.
+        # Keeps the objects of dead incarnations alive. Garbage collection would close their suspended coroutines, which
+        # would then run more code.
         self.graveyard: list[Any] = []
         self.schedule = Schedule()
         dice = Random(f"{recipe.seed} world")
@@ -106,30 +107,34 @@ class World:
         node.rate = self.faults.rate(number)
         return node
 
-    # --- what the parts call --------------------------------------------------------------------------------------
+    # --- called by the components ---------------------------------------------------------------------------------
 
     def add_node(self, number: int) -> None:
-        """A new node with an empty disk, which is no member yet."""
+        """Start a new node with an empty disk. It is not a member yet."""
         self._make(number, ()).start()
 
     def count(self, kind: str) -> None:
-        """A fault happened."""
+        """Count an injected fault."""
         self.faults_counted[kind] += 1
 
     def note(self, form: str, *values: object) -> None:
-        """A line of the replay."""
+        """Print a line of the event log, if the run is verbose."""
         if self.verbose:
             print(f"{self.schedule.now_s:9.4f} {form.format(*values)}")
 
     def trace(self, source: int, target: int, frame: bytes) -> None:
-        """A frame arrives."""
+        """Add a delivered frame to the run's digest."""
         self.digest.update(b"%d %d %d " % (self.schedule.now_s * 1e6, source, target))
         self.digest.update(frame)
 
     # --- the run --------------------------------------------------------------------------------------------------
 
     def run(self) -> Report:
-        """All of it. Nothing is collected meanwhile: when that happens is not the seed's, and it costs a sixth."""
+        """Run the simulation and return its report.
+
+        Garbage collection is disabled meanwhile: its timing does not depend on the seed, and it costs a sixth of the
+        time.
+        """
         report = Report(self.recipe)
         collecting = gc.isenabled()
         gc.disable()
@@ -138,7 +143,7 @@ class World:
         except Violation as violation:
             report.violation = str(violation)
             self.note("{}", report.violation)
-        except Exception as error:  # noqa: BLE001 - of production code: the run has found it
+        except Exception as error:  # noqa: BLE001 - an exception from production code is a finding
             report.violation = f"{self.schedule.now_s:.4f}: {error!r}"
             self.note("{}", traceback.format_exc())
         finally:

@@ -18,19 +18,19 @@ import attrs
 from twisted.logger import LogEvent, formatEvent, globalLogPublisher
 
 WORLDS: Final = ("messages", "moves", "slots", "queues", "partitions")
-"""Modules beside this one, each with a class ``World(seed)`` that has ``run`` and ``counts``."""
+"""Modules in this package, each of which defines a class ``World(seed)`` with ``run`` and ``counts``."""
 
 
 @attrs.frozen
 class Found:
-    """Of one seed in one world."""
+    """The violations and statistics from one seed of one simulation."""
 
     violations: list[str]
     counts: Counter[str]
 
 
 def run(name: str, seed: int) -> Found:
-    """An exception is a violation, too, and so is one that a node has caught and logged."""
+    """Run one seed of a simulation. Exceptions count as violations, even those that a node caught and logged."""
     failures: list[str] = []
 
     def logged(event: LogEvent) -> None:
@@ -51,7 +51,7 @@ def run(name: str, seed: int) -> Found:
 
 
 def until_caught(seeds: range, names: Sequence[str]) -> dict[str, object]:
-    """The first violation, and its seed."""
+    """Run the seeds in each named simulation, and return the first violation and its seed."""
     for seed in seeds:
         for name in names:
             found = run(name, seed)
@@ -61,7 +61,7 @@ def until_caught(seeds: range, names: Sequence[str]) -> dict[str, object]:
 
 
 def seeds_of(text: str) -> range:
-    """``N`` or ``N-M``."""
+    """Parse ``N`` or ``N-M`` as an inclusive range of seeds."""
     first, _, last = text.partition("-")
     return range(int(first), int(last or first) + 1)
 
