@@ -1,4 +1,4 @@
-"""Tests for ``relay init``, with which the deployment pages begin."""
+"""Tests for the configuration and keys that ``relay init`` generates, as the deployment guides describe them."""
 
 from __future__ import annotations
 

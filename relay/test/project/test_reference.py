@@ -1,4 +1,4 @@
-"""Checks the generated pages of ``docs/reference``."""
+"""Checks that the generated pages in ``docs/reference`` are up to date, and that the documented metrics exist."""
 
 import json
 import re

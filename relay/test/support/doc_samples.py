@@ -36,7 +36,7 @@ _LANGUAGES: Final = {"run": ("python", "js", "sh"), "config": ("yaml",)}
 
 @attrs.frozen
 class Setup:
-    """What a page has said about the node so far: its configuration as YAML, and files as (name, content)."""
+    """The node setup that a page has described so far: its YAML configuration, and files as (name, content)."""
 
     config: str = ""
     files: tuple[tuple[str, str], ...] = ()

@@ -1,4 +1,4 @@
-"""The Python and browser clients renew subscription tokens, and notice when the server ends one of their rights."""
+"""Tests that the Python and browser clients renew subscription tokens, and notice when they lose a permission."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A private admin listener next to a public one that serves no admin pages."""
+"""Tests for a private admin listener alongside a public listener that serves no admin pages."""
 
 import http.client
 import socket

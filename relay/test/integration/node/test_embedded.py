@@ -1,4 +1,4 @@
-"""``RelayService`` inside an application's process, with the application's own ports."""
+"""Tests for embedding ``RelayService`` in an application's process, on the application's own ports."""
 
 import gc
 import os

@@ -1,4 +1,4 @@
-"""The examples of the guides on embedding and on custom protocols, run as a user would."""
+"""Runs the examples from the guides on embedding and on custom protocols, as a user would."""
 
 import asyncio
 import queue

@@ -1,4 +1,4 @@
-"""Tests for everything that relay keeps in Redis, on a real cluster whose slots migrate one step at a time."""
+"""Tests for everything that relay stores in Redis, on a real Redis Cluster whose slots migrate one step at a time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client of due v2.
+"""A client for the due v2 protocol.
 
 ::
 

@@ -1,4 +1,4 @@
-"""One end of a link between a gate and a node of due.
+"""One end of a link between a gate (gateway) and a node in a due cluster.
 
 ::
 

@@ -1,4 +1,4 @@
-"""A client of Fabrica Net, with the JSON packets of the library's examples.
+"""A client for the Fabrica Net protocol, using the JSON packets from the library's examples.
 
 ::
 

@@ -1,7 +1,7 @@
-"""A client of the gateway Janus: Fabrica's frames, with packets of protobuf.
+"""A client for the Janus gateway, which carries protobuf packets in Fabrica's frames.
 
-The first pack of each side is the handshake, in the clear: a key of X25519, signed by Ed25519. The shared secret is the
-key of AES-256-GCM for all later packs (nonce, cipher text, tag), and the client counts its packets in ``index``.
+Each side's first pack is the unencrypted handshake: an X25519 key, signed with Ed25519. The shared secret is the
+AES-256-GCM key for all later packs (nonce, ciphertext, tag). The client numbers its packets in ``index``.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""A node of Majula on one link, and a client of its WebSocket API.
+"""A Majula node with a single link, and a client for Majula's WebSocket API.
 
 ::
 
     u8 2 for the last fragment, else 4 | u24 length | fragment
 
-The fragments together are one object of JSON, with all of ``BLANK``'s keys.
+The concatenated fragments form one JSON object, which has all the keys of ``BLANK``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A peer of Teleport 3 to 5 and erpc 6 and 7.
+"""A peer that speaks versions 3 to 5 of the Teleport protocol, and versions 6 and 7 of erpc.
 
 ::
 

@@ -135,7 +135,7 @@ class SlotCluster:
         self.ahead_s = 0.0
         """How far the nodes' clocks have been set forward."""
         self.skew_s: dict[int, float] = {}
-        """How far the system clocks of single nodes are ahead."""
+        """How far each node's system clock is ahead."""
         self.groups = GroupCluster(nodes, seed=seed, machine=KeyValueMachine, **options)
         self.nodes = {node: SlotNode(self, node) for node in self.groups.members}
         self.until(lambda: all(self.ready(node) for node in self.groups.founders))

@@ -1,11 +1,13 @@
-/* A power cut for one directory: an LD_PRELOAD library that writes down what a program writes there and what it syncs.
+/* An LD_PRELOAD library that logs a program's writes and syncs in one directory, so that a power cut can be simulated.
  *
- *   RELAY_POWER_DIR   the directory, absolute and without links
- *   RELAY_POWER_LOG   the log, outside of it; appended to
+ *   RELAY_POWER_DIR   the directory, as an absolute path without symbolic links
+ *   RELAY_POWER_LOG   the log to append to, which must be outside that directory
  *
- * Each change is logged before it is made, with what was there before; a sync is logged after the kernel has reported
- * it, with the number of the last change it certainly covers. After the program was killed, relay.test.support.faults.power_cut reads
- * the log and takes back what was never synced. Build: cc -shared -fPIC -O2 -o power_cut.so power_cut.c -ldl -lpthread
+ * Each change is logged before it is made, along with the data that it replaces. A sync is logged once the kernel has
+ * completed it, with the number of the last change that it certainly covers. After the program has been killed,
+ * relay.test.support.faults.power_cut reads the log and undoes everything that was never synced.
+ *
+ * Build: cc -shared -fPIC -O2 -o power_cut.so power_cut.c -ldl -lpthread
  *
  * Record: magic u32 | op u32 | number u64 | inode u64 | offset u64 | size u64 | before u32 | after u32 | name u32 | to u32
  *         | before bytes | after bytes | name bytes | to bytes         (host byte order)
@@ -13,10 +15,10 @@
  *   W  write   offset; size: the file's size before; before: what was overwritten; after: what was written
  *   T  resize  offset: the new size; size: the size before; before: what was cut off
  *   S  sync    offset: the number of the last change covered
- *   C  create  name                     U  unlink  name; a hard link NAME.N.kept stays beside the log
- *   R  rename  name, to; what was at "to" stays as with unlink
+ *   C  create  name                     U  unlink  name; a hard link NAME.N.kept is kept next to the log
+ *   R  rename  name, to; a file that is replaced is kept, as with unlink
  *   D  sync of a directory: as S, for names
- *   M  something this library cannot follow: a file mapped for shared writing
+ *   M  something this library cannot track: a file mapped for shared writing
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -109,7 +111,7 @@ static int inside(int fd) {
         if (length < 0) return 0;
         path[length] = 0;
         size_t tail = (size_t)length >= 4 ? (size_t)length - 4 : 0;
-        int shared_index = !strcmp(path + tail, "-shm"); /* SQLite's: made anew after a crash */
+        int shared_index = !strcmp(path + tail, "-shm"); /* SQLite rebuilds it after a crash */
         int in = !strncmp(path, directory, directory_length) || (!strncmp(path, directory, directory_length - 1) &&
                  (size_t)length == directory_length - 1);
         known[fd] = in && !shared_index ? 1 : 2;
@@ -176,7 +178,7 @@ static void keep(const char *path) {
     if (link(path, beside) && errno != ENOENT) broken("keeping a file that is removed");
 }
 
-/* --- what is watched --------------------------------------------------------------------------------------------- */
+/* --- intercepted calls ------------------------------------------------------------------------------------------- */
 
 static int opened(const char *path, int flags, int fd, int existed) {
     if (fd >= 0 && fd < FDS) known[fd] = 0;
@@ -234,7 +236,7 @@ OPENAT(openat64)
 
 int close(int fd) {
     if (fd >= 0 && fd < FDS) known[fd] = 0;
-    if (fd == log_fd && fd >= 0) return 0; /* whoever closes all descriptors */
+    if (fd == log_fd && fd >= 0) return 0; /* keep the log open if the program closes all descriptors */
     return real_close(fd);
 }
 

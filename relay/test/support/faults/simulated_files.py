@@ -261,7 +261,7 @@ class SimulatedFiles:
             other._names[path] = other._durable_names[path] = twin
         return other
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------------------------------
 
     def call(self, name: str, path: str) -> None:
         """Record an operation, and give ``on_call`` the chance to fail it."""

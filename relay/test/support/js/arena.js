@@ -1,4 +1,4 @@
-// Runs in the arena's page, for test_rooms_process: a second player by the browser's module, and states that no game has.
+// Runs in the arena's page for test_rooms_process. Draws invalid game states, and joins as a second player.
 
 const { connect } = await import("./relay.js");
 const { Rooms } = await import("./relay-rooms.js");
@@ -13,7 +13,7 @@ const states = [null, {}, { blobs: { a: null }, food: { a: null } }];
 for (const v of odd) states.push({ blobs: { a: { x: v, y: v, mass: v, hue: v, name: v }, b: { mass: v } }, food: { a: { x: v } } });
 for (const before of states) for (const after of states) draw(canvas, { before, after, part: odd[0] }, "a");
 
-// A state's keys may be anything, and a picture may come late or build on what is not there.
+// A state may have any keys, and an update may arrive late or refer to an unknown base.
 const handlers = {};
 const seat = { room: "r", member: "m" };
 const still = { state: "open", session: "s", onPush: (name, handler) => (handlers[name] = handler), call: async () => seat, push: async () => {} };
@@ -32,7 +32,7 @@ const room = await rooms.create("arena.*", { private: true });
 room.input({ dx: 0.5, dy: 0 });
 await until(() => room.state.blobs[room.member].dx === 0.5);
 const { session } = client;
-client.welcome.secret = ""; // it comes back with a new session
+client.welcome.secret = ""; // forces a new session on reconnect
 client.socket.close();
 await until(() => client.state === "open" && client.session !== session);
 room.input({ dx: -0.5, dy: 0 });

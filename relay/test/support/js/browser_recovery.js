@@ -1,7 +1,7 @@
-// What relay.js does about history, in a browser on the page of a real node; test_browser_recovery.py runs it.
+// Checks history recovery in relay.js. test_browser_recovery.py runs it in a browser, on a real node's page.
 //
-// The node keeps "mem.**", 50 publications of each, ends sessions 0.2 s after their connection, and reads seven
-// publications at once. Says "all well", or what was not.
+// The node stores 50 publications for each "mem.**" channel, ends a session 0.2 s after its connection closes, and
+// reads seven publications at a time. The result is "all well", or the failure.
 
 const done = arguments[arguments.length - 1];
 
@@ -29,7 +29,7 @@ async function recovery() {
     }
   }
 
-  // Away until the session is over: the socket is gone and nothing dials before `lasts` ms, and `meanwhile` is done.
+  // Stays offline until the session has expired: reconnects only after `lasts` ms, and once `meanwhile` has finished.
   async function away(client, lasts, meanwhile) {
     client.retryAfterMs = 60_000;
     const { socket } = client;
@@ -57,7 +57,7 @@ async function recovery() {
   const refused = await reader.subscribe("mem.a", null, { last: 3 }).catch((error) => error);
   assert.ok(refused instanceof RelayError && refused.code === 36, `${refused}`);
 
-  // --- history, in pages, both ways ---
+  // --- paging through history in both directions ---
   const forwards = await reader.history("mem.a");
   assert.deepEqual(forwards.events.map(({ value }) => value), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
   assert.equal(forwards.next, 0);
@@ -65,7 +65,7 @@ async function recovery() {
   assert.deepEqual(back.events.map(({ value }) => value), [10, 9, 8, 7, 6, 5, 4]);
   assert.equal(back.next, 4);
 
-  // --- a name and a pattern, across a session that ended ---
+  // --- recovering a channel and a pattern after the session has expired ---
   const other = [];
   await reader.subscribe("mem.b.*", (event) => other.push(event.value));
   await publish("mem.b.1", 1, 1);
@@ -82,7 +82,7 @@ async function recovery() {
   await until(() => recovered.length === 2, () => JSON.stringify(recovered));
   assert.ok(recovered.every((each) => each.recovered), JSON.stringify(recovered));
 
-  // --- a frame that is lost on the way is fetched ---
+  // --- lost frames are fetched from history ---
   const frame = reader._frame.bind(reader);
   let swallow = 2;
   reader._frame = (text) => {
@@ -97,7 +97,7 @@ async function recovery() {
   await until(() => seen.length === 32, () => `${seen}`);
   assert.deepEqual(seen.slice(-4), [36, 37, 38, 39]);
 
-  // --- tags, of several callbacks on one subscription ---
+  // --- callbacks with different tag filters on one subscription ---
   const tagged = [];
   const all = [];
   await reader.subscribe("mem.t", (event) => tagged.push(event.value), { tags: { a: "x" } });
@@ -109,7 +109,7 @@ async function recovery() {
   await until(() => all.length === 2, () => `${all}`);
   assert.deepEqual([tagged, all], [[1, 4], [3, 4]]);
 
-  // --- what cannot be had is told, and nothing of it comes ---
+  // --- an unrecoverable gap is reported, and none of its events are delivered ---
   const gone = once(reader, "recovered");
   await away(reader, 800, () => publish("mem.a", 40, 70)); // the node keeps 50
   assert.equal((await gone).recovered !== undefined, true);
@@ -118,7 +118,7 @@ async function recovery() {
   await until(() => seen.at(-1) === 110, () => `${seen.slice(-5)}`);
   assert.deepEqual(seen.slice(-2), [39, 110]);
 
-  // --- a publish with a key is asked again, and taken once ---
+  // --- a publication that is repeated with the same idempotency key is stored once ---
   const key = { idempotency_key: "once" };
   const first = await reader.publish("mem.k", 1, key);
   const write = reader._write.bind(reader);

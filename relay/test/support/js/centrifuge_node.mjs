@@ -1,6 +1,7 @@
-// node centrifuge_node.mjs NODE_MODULES RELAY_MODULES WS_URL TICKET SECRET TRANSPORT [restricted]: centrifuge-js and relay.js in the
-// same channels. Prints each behaviour that is right, then "ok", or what is wrong. Channels kept.** have history; restricted:
-// nobody may subscribe to secret.**. TRANSPORT: websocket, http_stream or sse.
+// node centrifuge_node.mjs NODE_MODULES RELAY_MODULES WS_URL TICKET SECRET TRANSPORT [restricted]: checks that
+// centrifuge-js and relay.js share channels. Prints each check that passes, then "ok" or the failure. Channels that
+// match kept.** have history. With "restricted", subscribing to secret.** is denied. TRANSPORT is websocket,
+// http_stream or sse.
 
 import assert from "node:assert/strict";
 import { createHmac } from "node:crypto";
@@ -44,7 +45,7 @@ const subscribe = async (client, channel, options = {}) => {
   return { subscription, got, states };
 };
 const failure = (promise) => promise.then(() => "none", (error) => error.code);
-// As when the network breaks: the client comes back by itself.
+// Simulates a network failure, after which the client reconnects by itself.
 const broken = ({ _transport: { _transport, _abortController } }) => {
   if (transport === "sse") _transport.onerror(new Event("error"));
   else if (transport === "http_stream") _abortController.abort();

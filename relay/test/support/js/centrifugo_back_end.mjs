@@ -1,4 +1,4 @@
-// node centrifugo_back_end.mjs NODE_MODULES URL KEY: cent.js as a back end. Prints "ok", or what is wrong.
+// node centrifugo_back_end.mjs NODE_MODULES URL KEY: uses cent.js as a back end. Prints "ok" or the failure.
 
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";

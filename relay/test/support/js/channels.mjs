@@ -1,5 +1,5 @@
-// node channels.mjs MODULES WS_URL: channels beyond publish and subscribe, by the browser module. Prints "ok", or what is
-// wrong.
+// node channels.mjs MODULES WS_URL: checks the browser module's last values, shared subscriptions, tracing, wills and
+// presence. Prints "ok" or the failure.
 
 import assert from "node:assert/strict";
 import { until } from "./module_tools.mjs";
@@ -10,7 +10,7 @@ const { connect } = await import(`${modules}/relay.js`);
 const ann = await connect(url, { user: "ann", backoffMinMs: 10, backoffMaxMs: 20 });
 const bob = await connect(url, { user: "bob" });
 
-// Last values: of each channel first, then what is live; an empty one takes the value away.
+// Each channel's last value arrives before live events, and an empty value clears it.
 for (const name of ["pos.1", "pos.2", "pos.3"]) await ann.publish(name, { name }, { retained: true });
 await ann.publish("pos.2", "", { retained: true });
 const seen = [];
@@ -24,7 +24,7 @@ assert.deepEqual(values.map(({ name }) => name), ["pos.1", "pos.3", "pos.4"]);
 assert.deepEqual(values[0].value, { name: "pos.1" });
 assert.deepEqual((await bob.lastValues("pos.*", { after: "pos.1", limit: 1 })).map(({ name }) => name), ["pos.3"]);
 
-// A group shares the messages; who does not want its own gets those of others.
+// A shared subscription splits the messages among its members, and skipOwn delivers only those of other clients.
 const shared = [];
 const others = [];
 for (const client of [ann, bob]) await client.subscribe("jobs.*", ({ value }) => { shared.push(value); }, { group: "a.b" });
@@ -34,14 +34,14 @@ await bob.publish("jobs.1", 4);
 await until("each message is there once", () => shared.length === 4 && others.length === 1);
 assert.deepEqual([shared.sort(), others], [[1, 2, 3, 4], [4]]);
 
-// A time is a Date, too: where it would be taken for another one, it would be refused, or due at once.
+// Times may be given as Dates. A misread time would be rejected, or would be due immediately.
 const before = new Date(Date.now() - 5000);
 await ann.publish("lobby", "now");
 assert.equal((await ann.history("lobby", { sinceTime: before })).events.length, 1);
 assert.equal((await ann.push({ user: "bob" }, "later", 1, { level: 1, deliver_at: new Date(Date.now() + 3600_000) })).offset, 1);
 assert.equal((await ann.push({ user: "bob" }, "later", 1, { level: 1, delayMs: 3600_000 })).offset, 2);
 
-// What is sent is a part of the trace that the page names, unless the message names another.
+// Outgoing messages join the page's current trace, unless they specify their own.
 const traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
 const traced = await connect(url, { user: "dan", trace: () => ({ traceparent, tracestate: "a=1" }) });
 const traces = [];
@@ -54,7 +54,7 @@ assert.deepEqual(traces.map(([parent]) => parent.slice(3, 7)), ["4bf9", "4bf9", 
 assert.deepEqual(traces[0], [traceparent, "a=1"]);
 traced.close();
 
-// A will, and who is there after a session that could not be resumed.
+// After a failed resume, the will is published and the member list is corrected.
 const gone = [];
 await bob.subscribe("gone", ({ value }) => { gone.push(value); });
 await ann.setWill("gone", "ann", { delayMs: 0 });

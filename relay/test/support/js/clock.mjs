@@ -1,4 +1,4 @@
-// node clock.mjs MODULES WS_URL: the browser module while the machine's clock is set. Prints "ok", or what is wrong.
+// node clock.mjs MODULES WS_URL: checks the browser module while the system clock changes. Prints "ok" or the failure.
 
 import assert from "node:assert/strict";
 
@@ -25,7 +25,7 @@ for (const hours of [1, 0, -1]) {
 }
 assert.equal(lost, 0, "a connection that lives was closed");
 
-// The clock is set back while a job takes longer than its lease: it is kept, and not begun once more.
+// The clock is set back while a job outlasts its lease. The lease is still renewed, and the job does not run twice.
 Date.now = real;
 let begun = 0;
 const other = await connect(url, { user: "bob" });
@@ -41,7 +41,7 @@ await sleep(1100);
 assert.equal(begun, 1, "a job was begun again beside itself");
 other.close();
 
-// Nothing is heard any more, and the clock is set back once more.
+// A silent connection is still detected after the clock is set back again.
 relay._frame = () => {};
 Date.now = () => real() - 24 * 3_600_000;
 await until("the silence is not noticed", () => lost);

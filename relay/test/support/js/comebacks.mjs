@@ -1,4 +1,4 @@
-// node comebacks.mjs MODULES WS_URL: what must not end the browser module's client. Prints "ok", or what is wrong.
+// node comebacks.mjs MODULES WS_URL: checks that the browser client survives errors. Prints "ok" or the failure.
 
 import assert from "node:assert/strict";
 import { createServer } from "node:net";
@@ -7,7 +7,7 @@ import { network, once, until } from "./module_tools.mjs";
 const [modules, url] = process.argv.slice(2);
 const { connect } = await import(`${modules}/relay.js`);
 
-// A wrong argument, or too much, costs the one call and says what is wrong.
+// An invalid or oversized argument fails only its own call, with a message that names the problem.
 let deep = "bottom";
 for (let level = 0; level < 900; level += 1) deep = [deep];
 const client = await connect(url, { user: "ann" });
@@ -29,7 +29,8 @@ const wrong = {
 };
 for (const [message, call] of Object.entries(wrong)) await assert.rejects(call, { message, outcome: "not_done" });
 await assert.rejects(client.publish("x", new Uint8Array(900_000)), /has 12000\d\d bytes, the server's limit is 1048576/);
-// Half of an emoji becomes U+FFFD, as a key, too; what only looks like its escape stays, and no option is another kind.
+// A lone surrogate becomes U+FFFD, even in a key, while text that only looks like its escape is unchanged. Options
+// cannot override the frame's kind.
 const halves = [];
 await client.subscribe("halves", ({ value }) => { halves.push(value); });
 const half = { "a\ud83d": ["\udc00", "\\ud83d", "😀"] };
@@ -46,7 +47,7 @@ await assert.rejects(client.call("large", 1, { timeoutMs: 2 ** 33 }), /the answe
 await assert.rejects(client.pull("nobody", 1, { timeoutMs: 1500.5 }), { code: 31 });
 assert.equal(client.state, "open");
 
-// The service that gives tokens fails now and then: at a reconnect, and when the server wants another token.
+// The token service fails twice: during a reconnect, and when the server requests a new token.
 let asked = 0;
 const token = async () => {
   asked += 1;
@@ -60,22 +61,22 @@ page.socket.close();
 await resumed;
 assert.deepEqual([asked, troubles], [3, ["Failed to fetch"]]);
 page._frame('{"kind":"refresh","body":{"expires_in_ms":1000}}');
-page.received -= 1; // the server has not said it
+page.received -= 1; // the injected frame did not come from the server
 await until("it is asked again", () => asked >= 5);
 assert.deepEqual([page.state, troubles[1]], ["open", "Failed to fetch"]);
 await assert.rejects(connect(url, { token: () => Promise.reject(new Error("502")) }), /no token: 502/);
 
-// An attempt that is never answered, and an address that is none, are given up for the next.
+// The client skips an address that never responds, and an invalid one.
 const mute = createServer(() => {}).listen(0, "127.0.0.1");
 await new Promise((resolve) => mute.once("listening", resolve));
 const silent = `ws://127.0.0.1:${mute.address().port}/ws`;
 const found = await connect([silent, "tcp://127.0.0.1:1", url], { attemptTimeoutMs: 50, backoffMaxMs: 10 });
 assert.equal(found.state, "open");
-const patient = await connect(url, { connectTimeoutMs: Infinity, attemptTimeoutMs: 2 ** 33 }); // who boots has time
+const patient = await connect(url, { connectTimeoutMs: Infinity, attemptTimeoutMs: 2 ** 33 }); // no time limit
 patient.close();
 await assert.rejects(connect(silent, { connectTimeoutMs: 30 }), { message: `no connection in time: ${silent}` });
 
-// The network is back: no waiting for the next attempt.
+// When the browser comes back online, the client reconnects without waiting for its backoff.
 const slow = await connect(url, { user: "eve", backoffMinMs: 1e9, backoffMaxMs: 1e9 });
 resumed = once(slow, "resumed");
 slow.socket.close();
@@ -83,7 +84,7 @@ await once(slow, "away");
 network.dispatchEvent(new Event("online"));
 await resumed;
 
-// Everybody is still there.
+// All clients are still connected.
 for (const each of [client, page, found, slow]) {
   assert.equal((await each.publish("x", 1)).reached, 0);
   each.close();

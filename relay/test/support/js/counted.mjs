@@ -1,11 +1,12 @@
-// node counted.mjs MODULES SEEDS: frames of one conversation over two ways that lose, delay and change. Prints "ok".
+// node counted.mjs MODULES SEEDS: checks frame sequencing over two paths that lose and delay frames, with random
+// switches between them. Prints "ok".
 
 import assert from "node:assert/strict";
 
 const [modules, seeds] = process.argv.slice(2);
 const { Counted } = await import(`${modules}/relay-counted.js`);
 
-/** Small and the same everywhere: mulberry32. */
+/** Returns a small, portable random generator (mulberry32). */
 const generator = (seed) => () => {
   seed = (seed + 0x6d2b79f5) | 0;
   let mixed = Math.imul(seed ^ (seed >>> 15), 1 | seed);
@@ -37,7 +38,7 @@ for (let seed = 1; seed <= Number(seeds); seed += 1) {
     const choice = random();
     if (!perfect && choice < 0.3 && side.counted.kept.length < 50) side.send();
     else if (!perfect && choice < 0.36) {
-      // A way dies with all that is on it, or only goes out of use; either may be used again.
+      // Switch paths, sometimes losing the frames in flight on the old one. It may be used again later.
       if (random() < 0.5) side.ways[side.way] = [];
       side.way = 1 - side.way;
       side.counted.again();
@@ -58,7 +59,7 @@ for (let seed = 1; seed <= Number(seeds); seed += 1) {
   }
 }
 
-// What the other side cannot have sent is an error and changes nothing; the limit is told.
+// Impossible records are rejected without any effect, and exceeding the limit is reported.
 const counted = new Counted({ write: () => {}, deliver: () => assert.fail("nothing was sent"), framesMax: 2 });
 for (const line of ["", "1", "1 0", "x 0 a", "1 1 a", "-1 0 a", "3 0 a", "1 0a"]) assert.throws(() => counted.take(line), /malformed conversation record/, line);
 const under = [counted.send("a"), counted.send("b")];

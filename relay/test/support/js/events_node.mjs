@@ -1,5 +1,5 @@
-// node events_node.mjs NODE_MODULES URL TICKET: an EventSource at /events, cut off again and again. TICKET: a client's token.
-// Prints "ok", or what is wrong.
+// node events_node.mjs NODE_MODULES URL TICKET: checks /events with an EventSource that gets disconnected. TICKET is a
+// client's token. Prints "ok" or the failure.
 
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";
@@ -15,7 +15,7 @@ const until = async (what, is) => {
   }
 };
 
-// The reconnects are the browser's own: what is published meanwhile is there, once and in order.
+// EventSource reconnects by itself, and receives the missed publications once and in order.
 const got = [];
 const source = new EventSource(`${url}events?channel=kept.a&channel=kept.b&channel=news`);
 source.onmessage = ({ data }) => { got.push(JSON.parse(data).body); };
@@ -32,7 +32,7 @@ for (const rest of [0, 1]) {
 }
 source.close();
 
-// A page that has a token fetches a ticket, as EventSource sends no headers; what is pushed to the user comes, too.
+// EventSource cannot send headers, so the page exchanges its token for a ticket. Pushes to the user arrive too.
 const { ticket } = await post("ticket", {}, { Authorization: `Bearer ${token}` });
 const mine = [];
 const own = new EventSource(`${url}events?channel=room.*&ticket=${ticket}`);

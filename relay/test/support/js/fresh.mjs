@@ -1,5 +1,5 @@
-// node fresh.mjs MODULES WS_URL: messages without an answer, what is left out after a lost connection, and events of
-// subscriptions that the server made. Prints "ok", or what is wrong.
+// node fresh.mjs MODULES WS_URL: checks unacknowledged messages, dropping stale messages after a reconnect, and
+// server-side subscriptions. Prints "ok" or the failure.
 
 import assert from "node:assert/strict";
 import { connect as connectTo, createServer } from "node:net";
@@ -17,7 +17,7 @@ const news = once(ann, "unclaimed");
 await bob.publish("news", { text: "hello" });
 assert.deepEqual((await news).value, { text: "hello" });
 
-// Input waits for no answer; what is refused is told.
+// An unacknowledged push does not wait for a reply, but a rejection is still reported.
 const moves = [];
 bob.onPush("move", ({ value, message }) => { moves.push([value, message.flags]); });
 assert.equal(await ann.push({ user: "bob" }, "move", 1, { ack: false, flags: ["unreliable"] }), undefined);
@@ -28,7 +28,7 @@ await ann.push({ procedure: "nobody.there" }, "x", 1, { ack: false });
 assert.equal((await refused).error.code, 31);
 await assert.rejects(ann.publish("x", 1, { ack: false, ttl_ms: -1 }), { code: 14 });
 
-// While ann is away both sides say much that is worth nothing afterwards.
+// While ann is disconnected, both sides send many messages that will be stale when she resumes.
 const states = [];
 const gaps = [];
 await ann.subscribe("state", ({ value }) => { states.push(value); });
@@ -53,8 +53,8 @@ for (let round = 0; round < 3; round += 1) {
   assert.deepEqual([states, gaps], [[50], [49]]);
 }
 
-// A busy connection falls silent, and the first one that is begun after it stays silent, too: the session is back within
-// seconds (here they are short), over one that was begun beside it.
+// A busy connection goes silent, and so does the first reconnect attempt. The session resumes within seconds over a
+// second, concurrent attempt. Timers are sped up here.
 const real = globalThis.setTimeout;
 const { port, hostname } = new URL(url);
 let silent = 0;

@@ -1,8 +1,8 @@
-// What the programs that try the browser module in node have in common: the events of a browser's window, and waiting.
+// Helpers for testing the browser module in Node.js: simulated window events, and waiting for a condition.
 
 import assert from "node:assert/strict";
 
-/** Has the events of the window: "online", "offline". */
+/** The target of the window's "online" and "offline" events. */
 export const network = new EventTarget();
 globalThis.addEventListener = network.addEventListener.bind(network);
 globalThis.removeEventListener = network.removeEventListener.bind(network);

@@ -1,5 +1,5 @@
-// node mqtt_node.mjs NODE_MODULES RELAY_MODULES WS_URL TICKET MQTT_URL...: mqtt.js and relay.js. Prints each behaviour that
-// is right, then "ok", or what is wrong.
+// node mqtt_node.mjs NODE_MODULES RELAY_MODULES WS_URL TICKET MQTT_URL...: checks that mqtt.js interoperates with
+// relay.js. Prints each check that passes, then "ok" or the failure.
 
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";

@@ -1,4 +1,4 @@
-// node positions.mjs MODULES WS_URL: what the browser module's position() counts. Prints "ok", or what is wrong.
+// node positions.mjs MODULES WS_URL: checks that position() counts only handled events. Prints "ok" or the failure.
 
 import assert from "node:assert/strict";
 
@@ -16,9 +16,9 @@ const writer = await connect(url, { user: "ann" });
 const reader = await connect(url, { user: "bob" });
 const troubles = [];
 reader.addEventListener("trouble", ({ detail }) => troubles.push(detail.error.message));
-console.error = () => {}; // what callbacks fail with is shown there, too
+console.error = () => {}; // errors from callbacks are also logged to the console
 
-// One callback is at the third event until it is let go, one fails, one takes everything at once.
+// One callback blocks on the third event until it is released, one throws, and one handles everything immediately.
 let go;
 const held = new Promise((resolve) => (go = resolve));
 const quick = [];
@@ -38,7 +38,7 @@ assert.equal(inside[0], 0);
 const place = reader.position("lobby");
 assert.equal(place.offset, 2);
 
-// Who goes on from there gets what was not handled.
+// A client that resumes from this position receives the events that were not handled.
 const later = await connect(url, { user: "eve" });
 const seen = [];
 await later.subscribe("lobby", ({ value }) => { seen.push(value); }, { since: place });

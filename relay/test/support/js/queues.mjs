@@ -1,4 +1,4 @@
-// node queues.mjs MODULES WS_URL: the browser module's queues against a node. Prints "ok", or what is wrong.
+// node queues.mjs MODULES WS_URL: checks the browser module's queues against a node. Prints "ok" or the failure.
 
 import assert from "node:assert/strict";
 
@@ -20,7 +20,7 @@ client.addEventListener("trouble", ({ detail }) => troubles.push(detail.error.me
 const queues = new Queues(client);
 const others = new Queues(other);
 
-// A handler: acknowledged when it resolves, again when it throws.
+// A message is acknowledged when its handler resolves, and redelivered when the handler throws.
 const seen = [];
 const first = await queues.consume("quick.js", async (delivery) => {
   seen.push([delivery.value, delivery.deliveries]);
@@ -34,8 +34,8 @@ assert.deepEqual(troubles, ["not yet"]);
 await assert.rejects(queues.consume("quick.js", () => {}), /already consuming/);
 await first.stop();
 
-// A job that takes longer than its lease is not begun beside itself, whether the server renews leases or not; nor is
-// what a handler is at when the session is lost, nor when it is done before it comes again.
+// A job that outlasts its lease never runs twice concurrently, whether or not the server renews leases. Nor does a job
+// run again if the session is lost while it is running, even if it finishes before it is redelivered.
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 for (const queue of ["patient.new", "patient.old", "patient.lost"]) {
   const worker = await connect(url, { user: "eve", backoffMinMs: 10 });
@@ -58,7 +58,7 @@ for (const queue of ["patient.new", "patient.old", "patient.lost"]) {
   worker.close();
 }
 
-// Not before its time; put off without a delivery that counts; a time in seconds is a mistake.
+// A delayed message does not arrive early, a nack need not count as a delivery, and a time in seconds is rejected.
 const counts = [];
 await queues.consume("late.js", async (delivery) => {
   counts.push([delivery.value, delivery.deliveries]);
@@ -73,7 +73,7 @@ assert.deepEqual(counts, [["again", 1], ["again", 1], ["date", 1], ["later", 1]]
 assert.ok(Date.now() - begun >= 300);
 await assert.rejects(others.enqueue("late.js", "x", { deliver_at: Math.round(begun / 1000) }), /Unix time in ms/);
 
-// A key: stored once. The inbox: what was pushed at level 1.
+// A repeated idempotency key is stored once, and a level 1 push goes to the inbox.
 const once = await others.enqueue("quick.once", "x", { idempotency_key: "k" });
 const twice = await others.enqueue("quick.once", "x", { idempotency_key: "k" });
 assert.deepEqual([twice, once.repeated, twice.repeated], [once, false, true]);
@@ -84,14 +84,14 @@ await queues.consume("$inbox", (delivery) => { held.push(delivery); }, { explici
 await until("the inbox is delivered", () => held.length === 1);
 assert.deepEqual([held[0].name, held[0].value, held[0].from.user, held[0].queue], ["news", "hello", "bob", "$inbox"]);
 
-// A lost connection: the session is resumed and goes on with what it holds.
+// After a lost connection, the resumed session can still acknowledge its deliveries.
 const resumed = new Promise((resolve) => client.addEventListener("resumed", resolve, { once: true }));
 client.socket.close();
 await resumed;
 await held[0].ack();
 await assert.rejects(held[0].ack(), /already been acknowledged or returned/);
 
-// A lost session: consumed again, and what was held comes again; the old delivery is not ours any more.
+// After a lost session, the client consumes again and the message is redelivered. The old delivery is invalid.
 await other.push({ user: "ann" }, "news", "again", { level: 1 });
 await until("the second is delivered", () => held.length === 2);
 const reset = new Promise((resolve) => client.addEventListener("reset", resolve, { once: true }));

@@ -1,4 +1,4 @@
-// Uploads a file with tus-js-client, breaks off after its first chunk, and goes on with a new upload object.
+// Uploads a file with tus-js-client, aborts after the first chunk, and resumes with a new upload object.
 // node tus_upload.mjs NODE_MODULES ENDPOINT TOKEN FILE TO; prints the URL and the offsets that were confirmed.
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";

@@ -4,10 +4,10 @@
 //
 // The module exports decodeMessage(text), which returns an object whose keys are those of the JSON form (kind, seq,
 // name, flags, the fields, body, text, data, codec) or throws, and encodeMessage(object), which returns the text.
-// Held against it:
-//   a good text     decodes, and what it is encoded to again means the same
+// The checks are:
+//   a valid text    decodes, and encoding the result gives an equivalent text
 //   a refused one   throws, or decodes to an object with a key "refused"
-//   a wrong one     throws (but for those marked strict_only, which a general JSON parser may not notice)
+//   an invalid one  throws (except for those marked strict_only, which a general JSON parser may not notice)
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -17,7 +17,7 @@ const [vectorsFile, moduleFile] = process.argv.slice(2);
 const { decodeMessage, encodeMessage } = await import(pathToFileURL(moduleFile).href);
 const { vectors } = JSON.parse(readFileSync(vectorsFile, "utf8"));
 
-// Keys that say what is understood without them.
+// Drops the keys whose values are implied, so that equivalent messages compare equal.
 function meaning(object) {
   const found = { ...object };
   if (!found.seq) delete found.seq;

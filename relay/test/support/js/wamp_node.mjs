@@ -1,4 +1,5 @@
-// node wamp_node.mjs NODE_MODULES RELAY_MODULES WS_URL TICKET RAW_PORT: the scenario with autobahn-js of npm, and its RawSocket.
+// node wamp_node.mjs NODE_MODULES RELAY_MODULES WS_URL TICKET RAW_PORT: runs the WAMP scenario with autobahn-js from
+// npm, and checks its RawSocket transport.
 
 import { createRequire } from "node:module";
 import { scenario } from "./wamp_scenario.mjs";

@@ -1,4 +1,4 @@
-// What autobahn-js and relay.js do with one another: in node and in the browser. Throws at what is wrong.
+// Checks that autobahn-js interoperates with relay.js. Runs in Node.js and in the browser, and throws on failure.
 
 export async function scenario(autobahn, connect, url, ticket) {
   const equal = (found, wanted, what) => {
@@ -51,7 +51,7 @@ export async function scenario(autobahn, connect, url, ticket) {
   equal((await failure(other.call("com.example.none"))).error, "wamp.error.no_such_procedure", "nobody");
   equal((await failure(other.register("com.example.add", () => 0))).error, "wamp.error.procedure_already_exists", "twice");
 
-  // Results before the last, and a call that is taken back: the session goes on.
+  // Progressive results arrive, and the session survives a cancelled call.
   await session.register("com.example.count", (args, kwargs, { progress }) => { progress([1]); progress([2]); return 3; });
   const steps = [];
   equal(await other.call("com.example.count", [], {}, { receive_progress: true }).then((v) => v, null, (v) => steps.push(v)), 3, "last");
@@ -65,7 +65,7 @@ export async function scenario(autobahn, connect, url, ticket) {
   letGo(1);
   equal(await other.call("com.example.add", [1, 1]), 2, "after a cancel");
 
-  // A token as ticket.
+  // A token works as a WAMP ticket.
   if (ticket) {
     const known = await open({ authmethods: ["ticket"], authid: "joe", onchallenge: () => ticket });
     equal([known.details.authid, known.details.authmethod], ["joe", "ticket"], "ticket");

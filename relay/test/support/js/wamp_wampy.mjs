@@ -1,4 +1,5 @@
-// node wamp_wampy.mjs NODE_MODULES RELAY_MODULES WS_URL TICKET: wampy.js and relay.js. Prints "ok", or what is wrong.
+// node wamp_wampy.mjs NODE_MODULES RELAY_MODULES WS_URL TICKET: checks that wampy.js interoperates with relay.js.
+// Prints "ok" or the failure.
 
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";
@@ -48,7 +49,7 @@ for (form of ["json", "msgpack", "cbor"]) {
   assert.deepEqual((await two.call(`${name}.native`, 4)).argsList, [8]);
   await assert.rejects(two.call(`${name}.none`), (error) => error.errorUri === "wamp.error.no_such_procedure");
 
-  // Payloads for the other end alone, and a call in parts.
+  // Payload passthru mode, and a progressive call.
   const custom = { ppt_scheme: "x_custom", ppt_serializer: "native" };
   await two.publish(`${name}.news`, { argsList: [8], argsDict: { b: 9 } }, custom);
   await until("a payload passed through", () => got.length === 4);

@@ -13,7 +13,7 @@ from relay.test.support.models.fastpath_twins import Side
 
 
 class Linked:
-    """A side as node 1 of three. The user ``eve`` is connected to node 2.
+    """One side of ``Twins``, running as node 1 of three. The user ``eve`` is connected to node 2.
 
     Attributes:
         left: The frames that node 1 has sent on its links, each with its destination.

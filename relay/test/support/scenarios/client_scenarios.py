@@ -92,7 +92,7 @@ async def first(events: AsyncIterator[Event]) -> Event:
     return await anext(events)
 
 
-# --- channels, one to one, procedures -----------------------------------------------------------------------------
+# --- channels, direct messages and procedures ---------------------------------------------------------------------
 
 
 @Scenarios.add

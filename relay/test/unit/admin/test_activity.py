@@ -1,4 +1,4 @@
-"""Tests for the rates of channels, and for listing the channels that have a stored history."""
+"""Tests for per-channel publication rates, and for listing the channels that have a stored history."""
 
 from __future__ import annotations
 

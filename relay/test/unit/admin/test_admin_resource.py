@@ -1,4 +1,4 @@
-"""The API's tests again, served by ``AdminResource`` under a prefix in an application's own ``Site``."""
+"""Runs the HTTP API tests against ``AdminResource``, mounted under a prefix in an application's own ``Site``."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Tickets, logins and streams end no later than the key or token that they came from."""
+"""Tests that tickets, logins and streams never outlive the API key or token that they were derived from."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that a handler's unusual failure fails its own call."""
+"""Tests that a handler that raises ``GeneratorExit`` or returns an invalid codec fails only its own call."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of the cluster's backup commands that need no running node, and of the guards around its data directory."""
+"""Tests for the offline cluster backup commands, and for the checks that protect a cluster node's data directory."""
 
 from __future__ import annotations
 

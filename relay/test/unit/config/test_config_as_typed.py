@@ -1,4 +1,4 @@
-"""Tests that the configuration is understood as people type it, and that likely mistakes are pointed out."""
+"""Tests that settings accept the forms that people commonly type, and that likely errors produce helpful messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests for the import and the checks of Majula's TLS, signaling and proxy settings."""
+"""Tests for importing and validating Majula's TLS, signaling and proxy settings."""
 
 from __future__ import annotations
 

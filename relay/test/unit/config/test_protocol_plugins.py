@@ -1,4 +1,4 @@
-"""Loading wire protocols from the entry points of other packages."""
+"""Tests for loading wire protocols from other packages' entry points."""
 
 import importlib.metadata
 

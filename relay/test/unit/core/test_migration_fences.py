@@ -1,4 +1,4 @@
-"""Tests for what stalled links and partitions leave behind: late messages, stale presence and rival providers."""
+"""Tests for the after-effects of stalled links and partitions: late messages, stale presence and rival providers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that what the server sends on its own initiative never disconnects a client that is reading."""
+"""Tests that backlogs, retained messages and presence lists are paced, so that a reading client is not disconnected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that an unusual payload costs at most one request or one delivery, in every protocol."""
+"""Tests that an unusual payload fails at most one request or one delivery, in every protocol."""
 
 from __future__ import annotations
 

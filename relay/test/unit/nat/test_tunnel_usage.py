@@ -1,4 +1,4 @@
-"""Tests the targets, options and requests that people give to tunnels."""
+"""Tests for parsing tunnel targets, HTTP tunnel options and requests, and TURN account quotas."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""Who may use the file store over HTTP."""
+"""Tests for access control on HTTP uploads to the file store."""
 
 import base64
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Tests of ``relay.node.process.logs``."""
+"""Tests for the node's logging: levels per logger, the text and JSON formats, and the log file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that publications which a replica reports before it has written them behave like all the others."""
+"""Tests that publications which a replica has reported but not yet written behave like written ones."""
 
 import os
 import sqlite3

@@ -1,4 +1,4 @@
-"""Tests that a replica's file cannot change unnoticed, and that its threads survive its replacement."""
+"""Tests that corruption of a replica's file is always detected, and that a running replica can be replaced."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""Tests for ``relay.util.atomic_write``."""
+"""Tests that ``relay.util.atomic_write`` replaces a file durably, and preserves the old content if it fails."""
 
 import errno
 import os

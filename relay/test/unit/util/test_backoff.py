@@ -1,4 +1,4 @@
-"""Tests for ``relay.util.backoff``."""
+"""Tests for exponential backoff and jitter (``relay.util.backoff``)."""
 
 from twisted.trial.unittest import SynchronousTestCase
 

@@ -1,4 +1,4 @@
-"""Tests for ``relay.util.token_bucket`` and ``relay.util.addresses``."""
+"""Tests for token buckets (``relay.util.token_bucket``) and address allow and deny lists (``relay.util.addresses``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests for ``relay.util.log_throttle``."""
+"""Tests for rate-limiting repeated log messages (``relay.util.log_throttle``)."""
 
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase

@@ -1,4 +1,5 @@
-"""Tests that one wrong clock deletes nothing, and that data still expires by the time of the majority."""
+"""Tests that one node's wrong clock never deletes data, and that data expires by the time that the majority agrees on.
+"""
 
 from twisted.trial.unittest import SynchronousTestCase
 

@@ -1,4 +1,4 @@
-"""Tests runs of publications in a cluster, with real files and Raft groups in memory."""
+"""Tests for runs (consecutive publications stored as one batch) in a cluster, with real files and in-memory Raft."""
 
 import sqlite3
 from contextlib import closing

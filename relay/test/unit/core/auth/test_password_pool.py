@@ -1,4 +1,4 @@
-"""Tests that password checks are merged and remembered, and that a fleet gets in despite timeouts and floods."""
+"""Tests that password checks are merged and cached, and that many devices can log in despite timeouts and floods."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Subscription tokens: they open one channel in every protocol, and are never a login."""
+"""Tests that a subscription token grants access to one channel in every protocol, and never works as a login."""
 
 from __future__ import annotations
 

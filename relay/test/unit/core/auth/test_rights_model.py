@@ -1,7 +1,7 @@
-"""A stateful property test: whatever happens to credentials, a session holds exactly what its current one allows.
+"""A stateful property test that a session holds only what its current credential allows, however credentials change.
 
-The model knows nothing of the implementation. It keeps each client's token as plain data, works out from that and the
-configuration what the client may hold, and compares the result with the server's tables after every step.
+The model is independent of the implementation. It stores each client's token as plain data, derives what the client may
+hold from that and the configuration, and compares the result with the server's tables after every step.
 """
 
 from __future__ import annotations

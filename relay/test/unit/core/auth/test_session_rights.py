@@ -1,4 +1,7 @@
-"""Lasting rights end with their credential: after bind, refresh, revocation, reload, restart and migration."""
+"""Tests that a session loses its subscriptions and other grants when its credential no longer allows them.
+
+The cases cover bind, refresh, revocation, reload, restart and migration.
+"""
 
 from __future__ import annotations
 

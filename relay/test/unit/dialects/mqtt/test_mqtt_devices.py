@@ -1,4 +1,4 @@
-"""Tests for what devices, tools and bridges that were set up for Mosquitto expect from a broker."""
+"""Tests for the broker behaviour that MQTT devices, tools and bridges configured for Mosquitto rely on."""
 
 from __future__ import annotations
 
