@@ -53,11 +53,11 @@ log = logging.getLogger("bridge_faults")
 
 HOLD_S: Final = 1.0
 LOADED: Final = 100
-"""Publications that a round has before something goes wrong, and after it."""
+"""The number of publications that must be acknowledged in a round before the fault, and again after it."""
 AGAIN_S: Final = 0.01
 WAIT_S: Final = 60.0
 PUBLISHERS: Final = 3
-"""On each node."""
+"""The number of concurrent publishers on each node."""
 KEEP: Final = {"messages_max": 0, "bytes_max": 0, "age_s_max": 0}
 COUNTED: Final = ("rounds", "acknowledged", "delivered", "lost", "doubled", "out of order")
 WRONG: Final = ("lost", "doubled", "out of order", "sessions lost")
@@ -67,7 +67,7 @@ Server = RedisProcess | BrokerProcess
 
 
 class Watcher:
-    """One subscriber: whether each event follows the one before, unless the history began anew."""
+    """A subscriber that counts events whose offset does not follow the previous one in the same epoch."""
 
     def __init__(self) -> None:
         self.events = 0
@@ -82,23 +82,23 @@ class Watcher:
 
     @property
     def offset(self) -> int:
-        """Of the newest event."""
+        """The offset of the newest event."""
         return self._last[1]
 
 
 class Round:
-    """One channel of its own, its publishers and its watchers."""
+    """One round of the Redis campaign, with its own channel, publishers and subscribers."""
 
     def __init__(self, number: int, clients: Sequence[Client]) -> None:
         self.channel = f"kept.{number}"
         self.clients = clients
         self.acknowledged: list[tuple[float, str]] = []
-        """When it was begun, and what."""
+        """The send time and text of each acknowledged publication."""
         self.watchers = [Watcher() for _ in clients]
         self._over = False
 
     async def run(self, fault: Callable[[], Any]) -> float:
-        """Seconds until the first acknowledgement after ``fault`` was over."""
+        """Inject ``fault`` under load, and return the seconds from its repair to the first acknowledgement."""
         for client, watcher in zip(self.clients, self.watchers, strict=True):
             await client.subscribe(self.channel, watcher)
         publishing = [
@@ -118,7 +118,7 @@ class Round:
         return back
 
     async def _load(self, since: float) -> float:
-        """Until enough that was begun after ``since`` is acknowledged; when the first was."""
+        """Wait until ``LOADED`` publications sent after ``since`` are acknowledged, and return when the first was."""
         end = time.monotonic() + WAIT_S
         first = 0.0
         while sum(begun > since for begun, _ in self.acknowledged[-LOADED:]) < LOADED:
@@ -143,7 +143,7 @@ class Round:
             self.acknowledged.append((begun, text))
 
     async def stored(self) -> Counter[str]:
-        """What is in the history, and how often; all subscribers have been told of it."""
+        """Count each value in the history, and wait until all subscribers have caught up with it."""
         found: Counter[str] = Counter()
         after = 0
         while True:
@@ -155,7 +155,7 @@ class Round:
                 return found
 
     async def _heard(self, newest: int) -> None:
-        """Until every subscriber has the newest event: it may come by the history, when Redis was away."""
+        """Wait until every subscriber has the newest event. After an outage, its node may fetch it from the history."""
         end = time.monotonic() + WAIT_S
         while any(each.offset < newest for each in self.watchers):
             assert time.monotonic() < end, f"subscribers are at {[each.offset for each in self.watchers]} of {newest}"
@@ -163,14 +163,14 @@ class Round:
 
 
 async def stopped(server: Server, hold_s: float) -> None:
-    """SIGSTOP: it takes connections and commands, and answers nothing."""
+    """Suspend the server with SIGSTOP, so that it accepts connections and commands but never responds."""
     server.send(signal.SIGSTOP)
     await asyncio.sleep(hold_s)
     server.send(signal.SIGCONT)
 
 
 async def ended(number: int, server: Server, hold_s: float) -> None:
-    """A signal that ends it, and a new one on the same data."""
+    """End the server with signal ``number``, and restart it on the same data after ``hold_s``."""
     await asyncio.to_thread(server.end, number)
     await asyncio.sleep(hold_s)
     await asyncio.to_thread(server.start)
@@ -186,7 +186,7 @@ FAULTS: Final[dict[str, Callable[[Server, float], Any]]] = {
 async def campaign(
     redis: RedisProcess, nodes: Sequence[NodeProcess], rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
 ) -> list[dict[str, Any]]:
-    """``pace`` makes the faults shorter."""
+    """Run rounds against ``redis``, and return one row per fault. ``pace`` scales the duration of the faults."""
     chance = random.Random(seed)
     rows = {name: Counter[str](dict.fromkeys(COUNTED, 0)) for name in how}
     back: dict[str, list[float]] = {name: [] for name in how}
@@ -223,7 +223,7 @@ def _spread(times_ms: Sequence[float]) -> str:
 
 
 def allowed(kind: str, way: str, fault: str) -> str:
-    """What may happen, as the documentation says."""
+    """Return the anomalies that the documentation permits for this broker, route and fault."""
     if way == "bus":
         return ""
     if (kind, fault) == ("mqtt", "killed"):
@@ -236,7 +236,7 @@ def allowed(kind: str, way: str, fault: str) -> str:
 def broker_campaign(
     kind: str, rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
 ) -> list[dict[str, Any]]:
-    """With a broker and nodes of its own."""
+    """Start a broker and nodes, run the rounds, and return one row per route and fault."""
     chance = random.Random(seed)
     rows: dict[tuple[str, str], Counter[str]] = {}
     back: dict[tuple[str, str], list[float]] = {}
@@ -273,12 +273,12 @@ def broker_campaign(
 
 
 def is_ok(rows: Sequence[dict[str, Any]]) -> bool:
-    """Nothing that must not be."""
+    """Return whether the rows contain only permitted anomalies."""
     return not any(row[name] for row in rows for name in WRONG if name not in row["allowed"].split(", "))
 
 
 def redis_campaign(rounds: int, how: Sequence[str], seed: int, pace: float = 1.0) -> list[dict[str, Any]]:
-    """With a Redis and two nodes of its own."""
+    """Start a Redis and two nodes, and run ``campaign`` on them."""
     config = {"redis": {"silent_s": 1.0}, "channels": [{"pattern": "kept.*", "history": {"kind": "redis"} | KEEP}]}
     with sharing(2, config, *SYNCED) as (redis, nodes):
         return asyncio.run(campaign(redis, nodes, rounds, how, seed, pace))
@@ -293,7 +293,6 @@ ENGINES: Final[dict[str, Callable[[int, Sequence[str], int], list[dict[str, Any]
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The command."""
     parser = argparse.ArgumentParser(
         prog="python -m relay.test.campaigns.bridge_faults", description=(__doc__ or "").split("\n")[0]
     )

@@ -30,18 +30,23 @@ WAIT_S: Final = 90.0
 PAUSE_S: Final = 0.03
 BATCH: Final = 5
 SILENT_S: Final = 300.0
-"""Longer than any broker takes to come back."""
+"""Longer than any broker takes to restart."""
 BRIDGED: Final = ("in", "queue out", "out")
 
 
 def routes_up(node: NodeProcess) -> set[str]:
-    """The sources and sinks that are connected."""
+    """Return the names of the sources and sinks that are connected."""
     found = node.metrics().items()
     return {name.split('"')[3] for name, value in found if name.startswith("relay_bridge_up{") and value}
 
 
 class Way:
-    """``send(texts)`` returns when they are acknowledged, or raises ``Away``; ``came()`` gives all that has arrived."""
+    """One route through the broker, with a record of the messages that were acknowledged on it.
+
+    Args:
+        send: Sends texts and returns when they are acknowledged, or raises ``Away``.
+        came: Returns everything that has arrived at the end of the route.
+    """
 
     def __init__(
         self, name: str, send: Callable[[list[str]], Awaitable[object]], came: Callable[[], Awaitable[list[str]]]
@@ -54,7 +59,7 @@ class Way:
         self._judged = 0
 
     async def load(self, over: asyncio.Event) -> None:
-        """Send until it is ``over``; ever more slowly, as a broker may take a minute to come back."""
+        """Send until ``over`` is set, slowing down gradually because a broker may take a minute to restart."""
         while not over.is_set():
             await self._batch()
             await asyncio.sleep(PAUSE_S * (1 + (len(self.acknowledged) - self._judged) / 50))
@@ -68,7 +73,7 @@ class Way:
         self.acknowledged += texts
 
     async def passes(self) -> float:
-        """Until something arrives that is acknowledged from now on; when that was."""
+        """Wait until a message that is acknowledged after this call arrives, and return the time of its arrival."""
         end, since = time.monotonic() + WAIT_S, len(self.acknowledged) + BATCH
         while True:
             if not set(self.acknowledged[since:]).isdisjoint(await self._came()):
@@ -77,11 +82,11 @@ class Way:
             await asyncio.sleep(0.1)
 
     async def judge(self, wait_s: float) -> Counter[str]:
-        """Of what was acknowledged since the last time."""
+        """Count the lost, duplicated and reordered messages among those acknowledged since the previous call."""
         wanted, self._judged = set(self.acknowledged[self._judged :]), len(self.acknowledged)
         end = time.monotonic() + wait_s
         while not wanted <= set(came := await self._came()) and time.monotonic() < end:  # noqa: ASYNC110
-            await asyncio.sleep(0.1)  # nothing tells of what a broker has
+            await asyncio.sleep(0.1)  # polled, because there is no notification of arrivals
         found = Counter(each for each in came if each in wanted)
         return Counter(
             {
@@ -94,7 +99,7 @@ class Way:
 
 
 async def ways(clients: Sequence[Client], outside: Outside | None) -> list[Way]:
-    """Without ``outside`` the bus alone; with one client the bridges alone."""
+    """Create the routes. The bridge routes need ``outside``, and the bus route needs a second client."""
     here = clients[0]
 
     async def each_of(send: Callable[[str], Awaitable[object]], texts: list[str]) -> None:
@@ -130,7 +135,7 @@ async def ways(clients: Sequence[Client], outside: Outside | None) -> list[Way]:
 
 
 async def one_round(all_ways: Sequence[Way], fault: Callable[[], Awaitable[None]]) -> list[tuple[Counter[str], float]]:
-    """For each way its figures, and the seconds from the repair until something passed."""
+    """Run one round. Return each route's counts, and the seconds from the repair until a message got through."""
     over = asyncio.Event()
     loads = [asyncio.ensure_future(each.load(over)) for each in all_ways]
     try:
@@ -146,7 +151,7 @@ async def one_round(all_ways: Sequence[Way], fault: Callable[[], Awaitable[None]
 
 
 def bridge(section: dict[str, Any]) -> dict[str, Any]:
-    """The routes of ``ways``."""
+    """Return ``section`` with the source and sinks that ``ways`` uses."""
     soon = {"retry_s_max": 0.5}
     return section | {
         "sources": [{"name": "in", "topic": "in", "queue": "in", "codec": "text"} | soon],
@@ -156,7 +161,10 @@ def bridge(section: dict[str, Any]) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def scene(kind: str) -> Iterator[tuple[BrokerProcess | RedisProcess, Outside | None, list[NodeProcess]]]:
-    """A broker; a node with bridges to it, and a second one on its bus, as far as it can be either."""
+    """Start a broker, a node with bridges to it, and a second node on its bus.
+
+    The bridges or the second node are omitted if the broker cannot serve in that role.
+    """
     with contextlib.ExitStack() as stack:
         server: BrokerProcess | RedisProcess
         config: dict[str, Any] = {}

@@ -40,7 +40,7 @@ DAY_S: Final = 24 * HOUR_S
 STEPS: Final = (0, HOUR_S, 0, -HOUR_S, 0, DAY_S, 0, -DAY_S, 0)
 LATE_S: Final = 1.0
 EARLY_S: Final = 0.01
-"""Times are told in whole milliseconds."""
+"""The protocol reports times in whole milliseconds."""
 PUBLISH_EVERY_S: Final = 0.25
 HANDSHAKE_S: Final = 2.0
 LEASE_S: Final = 1.0
@@ -55,27 +55,27 @@ CONFIG: Final[dict[str, Any]] = {
     "log": {"level": "warn"},
 }
 EXPECTED: Final = frozenset({"client", "lost", "handshake_timeout", "normal"})
-"""Reasons for which connections are closed in this campaign."""
+"""The close reasons that the campaign causes itself."""
 
 
 class NodeClock:
-    """The node's clock, as it is set; ``reached`` is when it showed a time."""
+    """Sets the node's clock, and remembers each step so that its readings can be mapped to monotonic time."""
 
     def __init__(self, node: NodeProcess) -> None:
         self._clock = SteppedClock(node.folder)
         self._set: list[tuple[float, float]] = [(0.0, time.time() - time.monotonic())]
 
     def set(self, ahead_s: float) -> None:
-        """Set it to ``ahead_s`` after the machine's."""
+        """Set the clock ``ahead_s`` seconds ahead of the system clock."""
         self._clock.set(ahead_s)
         self._set.append((time.monotonic(), time.time() + ahead_s - time.monotonic()))
 
     def now(self) -> float:
-        """Unix time in seconds, as the node sees it."""
+        """Return the node's Unix time in seconds."""
         return time.monotonic() + self._set[-1][1]
 
     def reached(self, at: float, since: float) -> float | None:
-        """The monotonic time, from ``since`` on, at which it first showed ``at`` or more; None: not yet."""
+        """Return the first monotonic time from ``since`` on when the clock showed at least ``at``, or None."""
         ends = [begin for begin, _ in self._set[1:]] + [time.monotonic()]
         for (begin, ahead), end in zip(self._set, ends, strict=True):
             moment = max(begin, since, at - ahead)
@@ -85,7 +85,7 @@ class NodeClock:
 
 
 class Line:
-    """A session in the JSON form over TCP, with no client in between that would mend anything."""
+    """A raw JSON session over TCP. The real client is avoided because its retries would hide failures."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -93,7 +93,6 @@ class Line:
 
     @classmethod
     async def open(cls, port: int) -> Line:
-        """Connect."""
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
     def say(self, kind: str, **more: Any) -> None:
@@ -101,7 +100,7 @@ class Line:
         self._writer.write(json.dumps({"kind": kind, **more}).encode() + b"\n")
 
     async def hear(self, kind: str) -> dict[str, Any]:
-        """The next frame of that kind; pings are answered meanwhile. Raises ``ConnectionError`` at the end."""
+        """Return the next frame of ``kind``, answering pings. Raise ``ConnectionError`` on an error or close."""
         while line := await self._reader.readline():
             frame: dict[str, Any] = json.loads(line)
             if frame["kind"] == kind:
@@ -113,12 +112,11 @@ class Line:
         raise ConnectionError(f"closed, {kind} expected")
 
     def close(self) -> None:
-        """Close the connection."""
         self._writer.close()
 
 
 class Run:
-    """One node, from its start to the verdict."""
+    """Runs the campaign against one node."""
 
     def __init__(self, reactor: str, sessions: int, seconds: float) -> None:
         self.node = NodeProcess(CONFIG, reactor)
@@ -133,7 +131,7 @@ class Run:
         self._over = False
 
     def check(self, what: str, due: float, now: float) -> None:
-        """Something that was due at ``due`` has happened ``now``."""
+        """Record how late an event was, and report it as a problem if it was early or too late."""
         late_s = now - due
         self.done[what] += 1
         self.latest[what] = max(self.latest.get(what, 0.0), round(late_s, 3))
@@ -143,7 +141,7 @@ class Run:
             self.wrong.append(f"{what}: {late_s:.3f} s late")
 
     async def run(self, steps: Sequence[int] = STEPS) -> dict[str, Any]:
-        """Start, set the clock again and again, look at what came of it."""
+        """Start the node, step its clock through ``steps``, and return the results."""
         self.node.start()
         clients = [await self._talker(number) for number in range(self.sessions)]
         probes = (self._newcomer, self._silent, self._broken, self._lease, self._put_off, self._scheduled, self._kept)
@@ -175,7 +173,7 @@ class Run:
             await asyncio.sleep(PUBLISH_EVERY_S)
             self.lag_s = max(self.lag_s, time.monotonic() - due)
 
-    # --- sessions that talk to one another ------------------------------------------------------------------------
+    # --- sessions that publish to each other --------------------------------------------------------------------------
 
     async def _talker(self, number: int) -> Client:
         way = self.ways[number % len(self.ways)]
@@ -198,7 +196,7 @@ class Run:
         return client
 
     async def _publish(self, client: Client, number: int) -> None:
-        """To the next session, now and then; every third one only listens."""
+        """Publish to the next session periodically. Every third session stays idle."""
         count = 0
         while number % 3 and not self._over:
             count += 1
@@ -208,7 +206,7 @@ class Run:
                 self.wrong.append(f"session {number} publishes: {error!r}")
             await asyncio.sleep(PUBLISH_EVERY_S)
 
-    # --- one of each kind, again and again ------------------------------------------------------------------------
+    # --- probes -------------------------------------------------------------------------------------------------------
 
     async def _again(self, probe: Callable[[str], Awaitable[None]]) -> None:
         number = 0
@@ -271,10 +269,10 @@ class Run:
         await asyncio.sleep(PUBLISH_EVERY_S)
 
     async def _held(self, name: str, settle: Callable[[Line, int], float]) -> None:
-        """A message that is not done comes again as late as ``settle`` says."""
+        """Check that an unacknowledged message is redelivered after the delay that ``settle`` returns."""
         line = await self._session()
         line.say("push", seq=1, name="job", queue=name, text="x")
-        # Who has let a lease run out gets nothing in its place: the other credit is for that.
+        # An expired lease does not return its credit, so the redelivery needs a second one.
         line.say("consume", seq=2, name=name, credits=2, lease_ms=int(LEASE_S * 1000))
         first = await line.hear("push")
         due = time.monotonic() + settle(line, first["offset"])
@@ -304,7 +302,7 @@ class Run:
             async with asyncio.timeout(SCHEDULED_S + LATE_S):
                 pushed = await line.hear("push")
         except TimeoutError:
-            # With the clock set back meanwhile it is not due for hours.
+            # If the clock was set back meanwhile, the message is not due for hours.
             moment = self.clock.reached(at, since)
             if moment is not None and time.monotonic() > moment + LATE_S:
                 self.wrong.append("scheduled: it did not come")
@@ -316,7 +314,6 @@ class Run:
 
 
 def main() -> int:
-    """The command."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=10, help="between two steps of the clock")
     parser.add_argument("--sessions", type=int, default=70)

@@ -43,9 +43,9 @@ PUBLISHERS: Final = 4
 PUTTERS: Final = 2
 CONSUMERS: Final = 2
 WHOLE_EVERY: Final = 20
-"""Rounds between readings of a whole history; the channel changes then, so that they stay short."""
+"""The number of rounds after which a new channel is used, so that reading a whole history stays quick."""
 LOAD_S: Final = (0.15, 0.8)
-"""How long a round's load runs, at least and at most, once all windows are full."""
+"""The minimum and maximum duration of a round's load, counted from when all windows are full."""
 END_S: Final = 30.0
 DRAIN_S: Final = 60.0
 DISK_BYTES: Final = 48 << 20
@@ -92,7 +92,7 @@ class Writer(writer.SqliteWriter):
         super().__init__(connection, *rest)
 """,
 }
-"""Mistakes, as plugins that put another writer into the store before it is opened."""
+"""Bugs to inject. Each becomes a plugin that replaces the store's writer class before the store is opened."""
 PLANT: Final = """
 import relay.store.sqlite.store
 relay.store.sqlite.store.SqliteStore.writer_class = Writer
@@ -103,7 +103,7 @@ plugin = Plugin()
 
 
 class Campaign:
-    """All rounds. ``figures`` in the end."""
+    """Runs the rounds against one data directory, and collects the results."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
@@ -115,7 +115,7 @@ class Campaign:
         self.node.config["data"] = str(self.data)
         self.queue = QueueRecord()
         self.channels: list[ChannelRecord] = []
-        self._archive: list[ChannelRecord] = []  # read in whole for the last time
+        self._archive: list[ChannelRecord] = []  # channels whose final check is done
         self.library: Path | None = None
         self.counts: dict[str, int] = dict.fromkeys(
             ("rounds", "killed", "ended_by_itself", "unsynced_changes_lost", "sectors_kept", "syncs_failed", "full"), 0
@@ -125,7 +125,7 @@ class Campaign:
         self.in_flight = 0
 
     async def run(self) -> dict[str, Any]:
-        """The figures."""
+        """Run the rounds until the first problem, and return the results."""
         options = self.options
         begun = time.monotonic()
         try:
@@ -142,7 +142,7 @@ class Campaign:
             self._clear()
         return self._figures(time.monotonic() - begun)
 
-    # --- before and after ---------------------------------------------------------------------------------------------
+    # --- set-up and clean-up ------------------------------------------------------------------------------------------
 
     def _prepare(self) -> None:
         options = self.options
@@ -170,7 +170,7 @@ class Campaign:
                 if name.startswith(("LD_", "RELAY_POWER"))
             }  # fmt: skip
         if self.options.how == "full":
-            # What earlier rounds stored is kept, and must not be what fills it.
+            # Grow the disk by what earlier rounds stored, so that their data does not fill it.
             disk = os.statvfs(self.data)
             size = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + DISK_BYTES
             subprocess.run(["mount", "-o", f"remount,size={size}", str(self.data)], check=True)
@@ -224,7 +224,7 @@ class Campaign:
             self.counts["sectors_kept"] += cut.sectors
 
     async def _full(self, sources: list[Source]) -> None:
-        """Fill the disk until publications are refused, make room, and see them stored again; the node goes on."""
+        """Fill the disk until publications are rejected, then free space. The node must recover without a restart."""
         ballast = self.data / "ballast"
         with contextlib.suppress(OSError), ballast.open("wb") as file:
             while True:
@@ -241,7 +241,7 @@ class Campaign:
         )
 
     async def _failing_syncs(self) -> None:
-        """The node must end by itself, with another status than 0, when a sync fails."""
+        """Make syncs fail, and check that the node exits with a non-zero status."""
         trace = self.folder / "trace"
         when = self.random.randint(1, 40)
         strace = await asyncio.create_subprocess_exec(
@@ -278,13 +278,13 @@ class Campaign:
     def _refusals(self) -> int:
         return sum(channel.outcomes.refused for channel in self.channels)
 
-    # --- looking ------------------------------------------------------------------------------------------------------
+    # --- checks -------------------------------------------------------------------------------------------------------
 
     def _channel(self) -> str:
         return f"crash.{len(self.channels)}"
 
     async def _check(self, whole: bool) -> None:
-        """Read what the current channel has; ``whole``, or only what came since the last time."""
+        """Check the current channel's history: all of it if ``whole``, otherwise the part since the last check."""
         record = self.channels[-1]
         reader = Reader(self.node.stream)
         task = asyncio.create_task(reader.run())
@@ -299,7 +299,7 @@ class Campaign:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _finish(self) -> None:
-        """Read the histories in whole, and drain the queue."""
+        """Check every history in full, and drain the queue."""
         self._start()
         for count in range(len(self.channels), 0, -1):
             await self._check(whole=True)
@@ -352,7 +352,6 @@ class Campaign:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The command."""
     parser = argparse.ArgumentParser(
         prog="python -m relay.test.campaigns.crash", description="Kill a node again and again."
     )

@@ -19,7 +19,7 @@ PAGE: Final = 1000
 
 
 class Bare:
-    """One connection. ``heard`` is called for each frame of the server; ``run`` ends with the connection."""
+    """A raw connection to the node. Subclasses override ``begin``, ``heard`` and ``ended``."""
 
     def __init__(self, port: int, user: str) -> None:
         self.port = port
@@ -29,7 +29,7 @@ class Bare:
         self.writer: asyncio.StreamWriter | None = None
 
     async def run(self) -> None:
-        """Connect, say hello, and listen to the end."""
+        """Connect, log in, and handle frames until the connection closes."""
         try:
             reader, self.writer = await asyncio.open_connection("127.0.0.1", self.port)
             hello = write(kinds.HELLO, {"user": self.user})
@@ -45,37 +45,37 @@ class Bare:
                     else:
                         self.heard(message)
         except OSError:
-            pass  # the node was killed: what was under way is unknown
+            pass  # the node was killed, so the outcome of requests in flight is unknown
         finally:
             if self.writer is not None:
                 self.writer.close()
             self.ended()
 
     def say(self, message: Message) -> None:
-        """Send a frame; nowhere when the node is dead."""
+        """Send a frame, or drop it if the connection is closed."""
         assert self.writer is not None
         if not self.writer.is_closing():
             self.writer.write(encode_stream(message))
 
     def ask(self, message: Message) -> int:
-        """Send a request; its number."""
+        """Send a request, and return its ``seq``."""
         self.seq += 1
         message.seq = self.seq
         self.say(message)
         return self.seq
 
     def begin(self) -> None:
-        """The welcome is there."""
+        """Called when the handshake has completed."""
 
     def heard(self, message: Message) -> None:
-        """A frame came."""
+        """Called for each frame other than a welcome or ping."""
 
     def ended(self) -> None:
-        """The connection is gone."""
+        """Called when the connection has closed."""
 
 
 class Source(Bare):
-    """Keeps ``window`` requests under way; bodies are ``PREFIX.USER.n``."""
+    """A client that keeps ``window`` requests in flight. Their bodies are ``PREFIX.USER.n``."""
 
     def __init__(self, port: int, user: str, prefix: str, window: int) -> None:
         super().__init__(port, user)
@@ -93,7 +93,7 @@ class Source(Bare):
             self.in_flight[self.put(body)] = body
 
     def heard(self, message: Message) -> None:
-        """Write down how it ended, and send another."""
+        """Record the outcome of a request, and send another."""
         body = self.in_flight.pop(message.seq, None)
         if body is None:
             return
@@ -106,23 +106,23 @@ class Source(Bare):
         self.begin()
 
     def ended(self) -> None:
-        """What was under way is unknown."""
+        """Record the outcome of the requests in flight as unknown."""
         self.lost(len(self.in_flight))
 
     def put(self, body: bytes) -> int:
-        """Send one."""
+        """Send one message, and return its ``seq``."""
         raise NotImplementedError
 
     def acknowledged(self, body: bytes, reply: Message) -> None:
-        """It is stored."""
+        """Record that the node has stored ``body``."""
         raise NotImplementedError
 
     def refused(self, body: bytes) -> None:
-        """It is not."""
+        """Record that the node has definitely not stored ``body``."""
         raise NotImplementedError
 
     def lost(self, count: int) -> None:
-        """Nobody knows of ``count`` of them."""
+        """Record that the outcome of ``count`` requests is unknown."""
         raise NotImplementedError
 
 
@@ -135,20 +135,16 @@ class Publisher(Source):
         self.record = record
 
     def put(self, body: bytes) -> int:
-        """Send one."""
         self.record.send(f"{self.prefix}.{self.user}", body)
         return self.ask(Message(kinds.PUBLISH, self.channel, body))
 
     def acknowledged(self, body: bytes, reply: Message) -> None:
-        """It is stored."""
         self.record.ack(body, reply.get(kinds.OFFSET), reply.get(kinds.EPOCH))
 
     def refused(self, body: bytes) -> None:
-        """It is not."""
         self.record.refuse(body)
 
     def lost(self, count: int) -> None:
-        """Nobody knows."""
         self.record.outcomes.unknown += count
 
 
@@ -161,24 +157,20 @@ class Putter(Source):
         self.record = record
 
     def put(self, body: bytes) -> int:
-        """Send one."""
         return self.ask(Message(kinds.PUSH, "job", body, fields={kinds.QUEUE: self.queue}))
 
     def acknowledged(self, body: bytes, reply: Message) -> None:
-        """It is stored."""
         self.record.ack(body, reply.get(kinds.OFFSET))
 
     def refused(self, body: bytes) -> None:
-        """It is not."""
         self.record.refuse(body)
 
     def lost(self, count: int) -> None:
-        """Nobody knows."""
         self.record.outcomes.unknown += count
 
 
 class Subscriber(Bare):
-    """Writes down every event of a channel."""
+    """Records every event of a channel."""
 
     def __init__(self, port: int, user: str, channel: str, record: ChannelRecord) -> None:
         super().__init__(port, user)
@@ -187,18 +179,17 @@ class Subscriber(Bare):
         self.events = 0
 
     def begin(self) -> None:
-        """Subscribe."""
         self.ask(Message(kinds.SUBSCRIBE, self.channel))
 
     def heard(self, message: Message) -> None:
-        """An event has left the node: it must have been stored."""
+        """Record an event. The node must have stored it before sending it."""
         if message.kind == kinds.EVENT:
             self.events += 1
             self.record.tell(message.get(kinds.OFFSET), message.body, message.get(kinds.EPOCH))
 
 
 class Consumer(Bare):
-    """Takes messages of a queue and acknowledges each; ``idle``: how many turns of the clock nothing came."""
+    """Consumes a queue, and acknowledges each message."""
 
     def __init__(self, port: int, user: str, queue: str, credits: int, record: QueueRecord) -> None:
         super().__init__(port, user)
@@ -209,11 +200,10 @@ class Consumer(Bare):
         self.count = 0
 
     def begin(self) -> None:
-        """Consume."""
         self.ask(Message(kinds.CONSUME, self.queue, fields={kinds.CREDITS: self.credits}))
 
     def heard(self, message: Message) -> None:
-        """A delivery, or the answer to an acknowledgement."""
+        """Record and acknowledge a delivery, or record that an acknowledgement was confirmed."""
         if message.kind == kinds.PUSH:
             self.count += 1
             number = message.get(kinds.OFFSET)
@@ -225,7 +215,7 @@ class Consumer(Bare):
 
 
 class Reader(Bare):
-    """Asks: for a part of a history, or for the state of a queue."""
+    """Reads channel histories and the state of queues."""
 
     def __init__(self, port: int) -> None:
         super().__init__(port, "reader")
@@ -233,7 +223,7 @@ class Reader(Bare):
         self._pages: dict[int, list[Message]] = {}
 
     def heard(self, message: Message) -> None:
-        """A part of an answer, or its end."""
+        """Collect the parts of a response until the final one arrives."""
         future = self._answers.get(message.seq)
         if future is None:
             return
@@ -243,7 +233,7 @@ class Reader(Bare):
             future.set_result(message)
 
     async def answer(self, message: Message) -> tuple[Message, list[Message]]:
-        """The final answer, and what came before it."""
+        """Send a request, and return the final response and the parts that preceded it."""
         await self.open.wait()
         future: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         seq = self.ask(message)
@@ -255,7 +245,7 @@ class Reader(Bare):
         return final, self._pages.pop(seq)
 
     async def history(self, channel: str, after: int) -> tuple[list[tuple[int, bytes]], str]:
-        """All publications over ``after``, and the epoch."""
+        """Return the offset and body of each publication after offset ``after``, and the epoch."""
         rows: list[tuple[int, bytes]] = []
         while True:
             options = HistoryOptions(after=rows[-1][0] if rows else after, limit=PAGE)
@@ -266,7 +256,7 @@ class Reader(Bare):
                 return rows, end.epoch
 
     async def queue(self, queue: str) -> dict[str, Any]:
-        """What the node says of a queue."""
+        """Return the node's response to an ``info`` request for ``queue``."""
         final, _ = await self.answer(write(kinds.QUEUE_KIND, {"op": "info"}, name=queue))
         found: dict[str, Any] = msgspec.json.decode(final.body)
         return found

@@ -26,12 +26,12 @@ from typing import Final
 import attrs
 
 PROBLEMS_MAX: Final = 20
-"""More of them say nothing more."""
+"""Further problems would add no information."""
 
 
 @attrs.define
 class Outcomes:
-    """How what was sent ended."""
+    """Counts requests by outcome."""
 
     acknowledged: int = 0
     refused: int = 0
@@ -40,7 +40,7 @@ class Outcomes:
 
 @attrs.define
 class ChannelRecord:
-    """One durable channel. Bodies are unique; ``sent`` by publisher in its order."""
+    """The record of one durable channel. Bodies are unique, and ``sent`` lists each publisher's in order."""
 
     sent: dict[str, list[bytes]] = attrs.field(factory=dict)
     acknowledged: dict[bytes, int] = attrs.field(factory=dict)
@@ -50,34 +50,34 @@ class ChannelRecord:
     problems: list[str] = attrs.field(factory=list)
     outcomes: Outcomes = attrs.field(factory=Outcomes)
     stored: int = 0
-    """As of the last reading."""
+    """The number of stored publications at the last read."""
     survived: int = 0
-    """Stored, though their outcome was unknown."""
+    """The number of publications that were stored although their outcome was unknown."""
 
     def send(self, publisher: str, body: bytes) -> None:
-        """It is on its way."""
+        """Record that a publication was sent."""
         self.sent.setdefault(publisher, []).append(body)
 
     def ack(self, body: bytes, offset: int, epoch: str) -> None:
-        """It was acknowledged."""
+        """Record that a publication was acknowledged."""
         self.outcomes.acknowledged += 1
         self.acknowledged[body] = offset
         self.tell(offset, body, epoch)
 
     def refuse(self, body: bytes) -> None:
-        """It was refused, for certain."""
+        """Record that a publication was definitely rejected."""
         self.outcomes.refused += 1
         self.refused.add(body)
 
     def tell(self, offset: int, body: bytes, epoch: str) -> None:
-        """Somebody was told that ``body`` has this offset."""
+        """Record that the node reported ``body`` at ``offset``, and check that against earlier reports."""
         self.epochs.add(epoch)
         known = self.told.setdefault(offset, body)
         if known != body:
             self._problem(f"offset {offset} was given to {known!r} and to {body!r}")
 
     def read(self, history: Iterable[tuple[int, bytes]], epoch: str, first: int = 1) -> None:
-        """The history from offset ``first`` on, to its end, as it is after a restart."""
+        """Check a history that was read after a restart, from offset ``first`` to its end."""
         rows = list(history)
         offsets = [offset for offset, _ in rows]
         if offsets != list(range(first, first + len(rows))):
@@ -119,7 +119,7 @@ class ChannelRecord:
 
 @attrs.define
 class QueueRecord:
-    """One queue. Bodies are unique."""
+    """The record of one queue. Bodies are unique."""
 
     acknowledged: dict[bytes, int] = attrs.field(factory=dict)
     refused: set[bytes] = attrs.field(factory=set)
@@ -129,21 +129,21 @@ class QueueRecord:
     outcomes: Outcomes = attrs.field(factory=Outcomes)
     problems: list[str] = attrs.field(factory=list)
     repeated: int = 0
-    """Deliveries of what was delivered before and not known to be settled: allowed."""
+    """The number of redeliveries of messages that were not known to be settled. These are allowed."""
 
     def ack(self, body: bytes, number: int) -> None:
-        """A put was acknowledged."""
+        """Record that an enqueue was acknowledged."""
         self.outcomes.acknowledged += 1
         self.acknowledged[body] = number
         self._tell(number, body)
 
     def refuse(self, body: bytes) -> None:
-        """A put was refused, for certain."""
+        """Record that an enqueue was definitely rejected."""
         self.outcomes.refused += 1
         self.refused.add(body)
 
     def deliver(self, body: bytes, number: int) -> None:
-        """A consumer got it."""
+        """Record a delivery, and check that the message was neither settled nor rejected."""
         self._tell(number, body)
         if body in self.settled:
             self._problem(f"{body!r} was settled and is delivered again")
@@ -154,11 +154,11 @@ class QueueRecord:
         self.delivered[body] = times + 1
 
     def settle(self, body: bytes) -> None:
-        """The node has said that the acknowledgement is stored."""
+        """Record that the node has stored a consumer's acknowledgement."""
         self.settled.add(body)
 
     def drained(self) -> None:
-        """The queue is empty: everything has been delivered."""
+        """Check that every acknowledged message was delivered. Call this when the queue is empty."""
         lost = [body for body in self.acknowledged if body not in self.delivered]
         if lost:
             self._problem(f"{len(lost)} acknowledged messages were never delivered, {lost[0]!r} for one")

@@ -42,15 +42,15 @@ from relay.wire.websocket import BINARY, TEXT, client_frame
 
 WORKERS: Final = 12
 BATCH: Final = 200
-"""Packets on a connection, at most."""
+"""The maximum number of packets per connection."""
 REFUSED: Final = 0.02
-"""How many of the packets that the parser refuses are sent: each costs a connection."""
+"""The fraction of unparsable packets that is sent. It is small because each one costs a connection."""
 TRIES: Final = 8
-"""Smaller injuries that are tried then, for one that it takes."""
+"""The number of smaller mutations to try after an unparsable one, to find a packet that parses."""
 CLIENTS: Final = 20
-"""Of MQTT, whose sessions wait for them."""
+"""The number of MQTT client IDs. Their sessions persist between connections."""
 GROWTH_MAX: Final = 64_000_000
-"""Bytes that the node may take more at the end than after the first tenth."""
+"""The node's permitted memory growth in bytes, from the first tenth of the run to its end."""
 CONFIG: Final[dict[str, Any]] = {
     "log": {"level": "warn"}, "timing": {"drain_s": 0.2, "resume_window_s": 1},
     "channels": [{"pattern": "g.kept.**", "history": {}}],
@@ -59,16 +59,16 @@ CONFIG: Final[dict[str, Any]] = {
 }  # fmt: skip
 
 Conversation = tuple[bytes, int, Iterator[bytes]]
-"""A login, how many answers to wait for, and what follows: endlessly."""
+"""A login, the number of responses to wait for, and an endless supply of packets."""
 
 
 def _taken(parse: Callable[[bytes], object], data: bytes) -> bool:
-    """Whether the parser takes it; any other error than its own is for the node to show."""
+    """Return False if the parser rejects ``data``. Unexpected exceptions count as True, so that the node logs them."""
     try:
         parse(data)
     except RelayError:
         return False
-    except Exception:  # noqa: BLE001 - see above
+    except Exception:  # noqa: BLE001 - see the docstring
         return True
     return True
 
@@ -76,7 +76,7 @@ def _taken(parse: Callable[[bytes], object], data: bytes) -> bool:
 def _injured(
     seed: Callable[[], bytes], parse: Callable[[bytes], object], rng: random.Random
 ) -> Iterator[tuple[bytes, bool]]:
-    """Packets, and whether the connection goes on after them."""
+    """Yield mutated packets, each with whether the connection will survive it."""
     while True:
         data = mutated(seed(), rng)
         if _taken(parse, data):
@@ -95,7 +95,7 @@ def _injured(
 
 
 class Wamp:
-    """RawSocket, in each of the three forms."""
+    """Generates WAMP RawSocket packets in one of the three serializers."""
 
     def __init__(self, rng: random.Random) -> None:
         form = rng.randint(1, 3)
@@ -114,7 +114,7 @@ class Wamp:
 
 
 class Mqtt:
-    """Both versions."""
+    """Generates packets in one of the two MQTT versions."""
 
     def __init__(self, rng: random.Random) -> None:
         level = rng.choice(mqtt_garbage.LEVELS)
@@ -133,12 +133,12 @@ class Mqtt:
 
     @staticmethod
     def frame(data: bytes) -> bytes:
-        """As it is."""
+        """Return ``data`` unchanged, because MQTT packets need no further framing."""
         return data
 
 
 class Centrifuge:
-    """A WebSocket, in JSON or protobuf."""
+    """Generates Centrifuge commands for a WebSocket, in JSON or protobuf."""
 
     def __init__(self, rng: random.Random) -> None:
         binary = rng.random() < 0.5
@@ -150,7 +150,7 @@ class Centrifuge:
         self.units = _injured(lambda: write(rng.choice(COMMANDS)), lambda data: list(read(data, 10)), rng)
 
     def frame(self, data: bytes) -> bytes:
-        """Of a WebSocket."""
+        """Wrap ``data`` in a WebSocket frame."""
         return client_frame(self._opcode, data, MASK)
 
 
@@ -158,7 +158,12 @@ DIALECTS: Final[dict[str, Any]] = {"wamp": Wamp, "mqtt": Mqtt, "centrifuge": Cen
 
 
 class Campaign:
-    """One dialect's. ``sent``: packets that the node has read; ``refused``: connections that it closed for the last."""
+    """Sends the malformed packets of one protocol.
+
+    Attributes:
+        sent: The number of packets that the node has read.
+        refused: The number of connections that the node closed because of their last packet.
+    """
 
     def __init__(self, node: NodeProcess, name: str, seed: int) -> None:
         self._make = DIALECTS[name]
@@ -168,7 +173,7 @@ class Campaign:
         self.sent = self.connections = self.refused = 0
 
     async def run(self, wanted: int) -> None:
-        """Until there are so many."""
+        """Send until the node has read ``wanted`` packets in total."""
         self._wanted = wanted
         await asyncio.gather(*(self._worker() for _ in range(WORKERS)))
 
@@ -193,7 +198,7 @@ class Campaign:
                 count += 1
             writer.write(out)
             writer.write_eof()
-            # The node closes when it has read all, or when it has enough.
+            # The node closes the connection when it has read everything or rejected a packet.
             while await reader.read(65_536):
                 pass
             self.sent += count
@@ -204,7 +209,7 @@ class Campaign:
 
 
 class Good:
-    """A publisher, a subscriber and a provider, all the while."""
+    """Well-behaved clients that publish, subscribe and call throughout the campaign."""
 
     def __init__(self, node: NodeProcess) -> None:
         self._node = node
@@ -213,7 +218,7 @@ class Good:
         self.over = False
 
     async def run(self) -> None:
-        """Until ``over``."""
+        """Publish and call until ``over`` is set."""
         async with await connect(self._node.tcp, user="good") as one, await connect(self._node.websocket) as two:
             await two.subscribe("good", self._hear)
             await two.register("good.echo", lambda call: call.value)
@@ -231,7 +236,7 @@ class Good:
 
 
 async def campaign(node: NodeProcess, names: list[str], wanted: int, seed: int) -> dict[str, Any]:
-    """All dialects, one after the other; the figures."""
+    """Run the campaign for each protocol in turn, and return the results."""
     good = Good(node)
     beside = asyncio.ensure_future(good.run())
     figures: dict[str, Any] = {}
@@ -259,7 +264,6 @@ async def campaign(node: NodeProcess, names: list[str], wanted: int, seed: int) 
 
 
 def main() -> int:
-    """The command."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--packets", type=int, default=1_000_000)
     parser.add_argument("--dialects", default=",".join(DIALECTS))

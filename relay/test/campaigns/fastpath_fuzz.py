@@ -49,11 +49,11 @@ METADATA = (
 )  # fmt: skip
 CLIENTS = 7
 MUTATED = 0.01
-"""The part of a walk's frames that has bytes changed: many of them end their connection."""
+"""The fraction of a walk's frames that is mutated. It is small because many of them end their connection."""
 
 
 def configuration(rng: random.Random) -> Config:
-    """Limits so low that they are reached."""
+    """Return a random configuration with limits that are low enough to be reached."""
     return Config(
         limits=Limits(
             pending_pulls_max=rng.choice((5, 1000, 1000, 1000)), pending_bytes_max=rng.choice((2500, 1 << 20, 1 << 20)),
@@ -113,7 +113,7 @@ class Walk:
             self.twins.both(lambda side: Sampler(side.core.hub))
 
     def arrive(self, was: Client | None = None) -> Client:
-        """A client that is a member here and there, and may provide something."""
+        """Connect a client with random subscriptions and registrations."""
         rng = self.rng
         permit = NARROW if rng.random() < 0.15 else ANYTHING
         self.twins.both(lambda side: setattr(side.core, "permit", permit))
@@ -125,7 +125,7 @@ class Walk:
         return client
 
     def step(self) -> None:
-        """One read, or one change."""
+        """Apply one read or one change of state, and compare the nodes."""
         rng = self.rng
         place = rng.randrange(CLIENTS)
         client = self.clients[place]
@@ -144,7 +144,7 @@ class Walk:
         self.twins.agree()
 
     def written(self, client: Client, message: Message) -> bytes:
-        """Mostly the frame of ``message``."""
+        """Encode ``message`` as a frame, and occasionally corrupt it."""
         rng = self.rng
         if client.form == "json":
             told = message.kind in (kinds.PUBLISH, kinds.PUSH, kinds.PULL, kinds.REPLY)
@@ -161,7 +161,7 @@ class Walk:
         return bytes(data) if outside else client.framed(bytes(data))
 
     def streak(self, client: Client) -> list[Message]:
-        """Some frames of one kind and name."""
+        """Return a random run of messages with the same kind and name."""
         rng = self.rng
         what = rng.random()
         if what < 0.25:
@@ -188,7 +188,7 @@ class Walk:
         return [self.varied(first) for _ in range(rng.choice((1, 1, 2, 3, 8, 8, 70 if rng.random() < 0.3 else 4)))]
 
     def varied(self, first: Message) -> Message:
-        """One like ``first``, with a body, and seldom with something that the lane does not take."""
+        """Copy ``first`` with a random body, and occasionally with a feature that the fast path does not handle."""
         rng = self.rng
         message = msgspec.structs.replace(first, body=b"1" * rng.choice(SIZES), codec=rng.randrange(3))
         if first.kind == kinds.PULL or (first.kind != kinds.REPLY and rng.random() < 0.3):
@@ -200,7 +200,7 @@ class Walk:
         elif odd < 0.04:
             message.fields = {kinds.METADATA: rng.choice(METADATA), **(first.fields or {})}
         elif odd < 0.06:
-            message.body = b"\xff"  # no text and no JSON: some receivers have no form for it
+            message.body = b"\xff"  # neither text nor JSON, so it cannot be encoded for some receivers
         elif odd < 0.062:
             message.body = b"1" * 66_000
         elif odd < 0.15:
@@ -210,7 +210,7 @@ class Walk:
         return message
 
     def interest(self) -> Message:
-        """What changes who gets something."""
+        """Return a random request that changes routing, such as a subscription or a registration."""
         rng = self.rng
         kind, name, body = rng.choice((
             (kinds.SUBSCRIBE, rng.choice(CHANNELS), {}), (kinds.SUBSCRIBE, rng.choice(CHANNELS), {}),
@@ -223,7 +223,7 @@ class Walk:
         return Message(kind, name, msgspec.json.encode(body), kinds.JSON, 0, self.seq)
 
     def change(self, client: Client) -> None:
-        """What happens to a node beside frames."""
+        """Apply a random event other than a frame, such as a reload, a lost connection or the passing of time."""
         rng = self.rng
         config = msgspec.structs.replace(configuration(rng), channels=self.twins.config.channels[rng.randrange(2) :])
 
@@ -319,8 +319,10 @@ class ClusterWalk(Walk):
 
 
 def mutate(seed: int, reads: int = 10_000) -> int:
-    """Give the lane of a node that is at work reads of frames that each have a byte changed, some cut short, too; how
-    many it has looked at. What it leaves to the decoder is passed over, which would end the connection."""
+    """Feed mutated and truncated frames directly to a busy node's fast path, and return how many it examined.
+
+    Frames that the fast path leaves to the Python decoder are skipped, because they would end the connection.
+    """
     walk = Walk(seed, alone=True)
     for _ in range(20):
         walk.step()
@@ -353,7 +355,7 @@ def mutate(seed: int, reads: int = 10_000) -> int:
 
 
 def _changed(client: Client, message: Message, rng: random.Random) -> bytes:
-    """Its frame, with another byte in or near its header, or in what the transport has put before it."""
+    """Encode ``message`` with one byte changed in or near its header or the transport's. It may be truncated too."""
     frame = bytearray(client.written(message))
     chance = rng.getrandbits(32)
     frame[(chance >> 8) % min(len(frame), 150 if client.form == "browser" else 40)] ^= chance & 0xFF or 1

@@ -50,9 +50,9 @@ from relay.test.support.requirements import missing
 from relay.test.support.servers.cluster_processes import keep_logs
 
 SAME: Final = ("revision", "keys", "bytes", "leases", "sessions", "applied", "voters")
-"""What all nodes say of themselves once they are level."""
+"""The status fields that must be equal on all nodes once they have caught up."""
 TIMES: Final = {"": "write", "publish_": "publish", "back_": "back"}
-"""How the figures of each time begin, and what the table calls it."""
+"""Maps the key prefix of each recovery time in the results to its heading in the table."""
 OF_MESSAGES: Final = (
     "publications", "puts", "in_memory", "reads", "stale_reads", "not_done", "unknown", "delivered_again",
     "memory_resets", "lost", "doubled", "gaps", "out_of_order", "not_linearizable",
@@ -63,7 +63,7 @@ LEVEL_S: Final = 60.0
 
 
 class Campaign:
-    """All rounds; ``figures`` in the end."""
+    """Runs the rounds against one cluster, and collects the results."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
@@ -79,7 +79,7 @@ class Campaign:
         self.leaders: dict[int, set[int]] = defaultdict(set)  # by term
 
     async def run(self) -> dict[str, Any]:
-        """The figures."""
+        """Run the rounds, and return the results."""
         begun = time.monotonic()
         options, plan = self.options, self.plan()
         cluster = self.create_cluster()
@@ -198,7 +198,7 @@ class Campaign:
         if not gc.isenabled():
             gc.collect()
 
-    # --- what has to be true ----------------------------------------------------------------------------------------
+    # --- invariants -------------------------------------------------------------------------------------------------
 
     async def _compare(
         self, cluster: FaultCluster, traffic: Traffic, starts: dict[int, int], gone: dict[int, int]
@@ -230,7 +230,7 @@ class Campaign:
         return found + [f"term {term} had the leaders {nodes}" for term, nodes in twice.items()]
 
     async def _same_state(self, cluster: FaultCluster) -> list[str]:
-        """Wait until all have applied the same; what is still different then."""
+        """Wait until all nodes report the same state. Return a problem if they still differ after ``LEVEL_S``."""
         until = time.monotonic() + LEVEL_S
         while True:
             states = [await cluster.status(node) for node in cluster.nodes]
@@ -242,7 +242,7 @@ class Campaign:
             await asyncio.sleep(LOOK_S)
 
     async def _look(self, cluster: FaultCluster, traffic: Traffic) -> None:
-        """Who leads in which term, as each node says."""
+        """Poll the nodes, and record the leader that each reports for each term."""
         while True:
             for node in list(cluster.nodes):
                 if node not in cluster.nodes or not cluster.nodes[node].running:
@@ -253,7 +253,7 @@ class Campaign:
             await asyncio.sleep(LOOK_S)
 
     async def _end(self, cluster: FaultCluster) -> None:
-        """Stop all, compare their logs, and remove everything."""
+        """Kill all nodes, compare their Raft logs, and clean up."""
         for node in cluster.nodes.values():
             node.kill()
         if not self.problems:
@@ -291,12 +291,12 @@ class Campaign:
 
 
 def _percentile_ms(times: list[float], percent: int) -> float | None:
-    """The nearest rank: the smallest of them that ``percent`` of them do not exceed."""
+    """Return a percentile of ``times`` in milliseconds, by the nearest-rank method."""
     return round(sorted(times)[max(0, math.ceil(len(times) * percent / 100) - 1)] * 1000, 1) if times else None
 
 
 def show(figures: dict[str, Any]) -> None:
-    """A table for people."""
+    """Print the results as a table."""
     heads = "".join(f"{f'{name} p50, p99 ms':>22}" for name in TIMES.values())
     print(f"{'fault':20} {'rounds':>6}{heads} {'writes':>8} {'unknown':>8} {'injected':>8}")
     for name, each in figures["faults"].items():
@@ -317,7 +317,6 @@ def show(figures: dict[str, Any]) -> None:
 
 
 def parser() -> argparse.ArgumentParser:
-    """The options."""
     made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     made.add_argument("--rounds", type=int, default=20, help="0: one for each fault")
     made.add_argument("--how", default="", help="names of faults, with commas; default: all")
@@ -346,7 +345,7 @@ def add_load_options(made: argparse.ArgumentParser) -> None:
 
 
 async def _run(campaign: Campaign) -> dict[str, Any]:
-    """A campaign that leaves nothing behind when it is told to end."""
+    """Run a campaign, and cancel it on SIGTERM so that it still cleans up."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -368,7 +367,6 @@ def run_and_report(campaign: Campaign) -> int:
 
 
 def main(arguments: list[str]) -> int:
-    """The command; its exit status."""
     options = parser().parse_args(arguments)
     if options.list:
         print("\n".join(FAULTS))

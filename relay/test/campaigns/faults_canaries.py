@@ -18,9 +18,9 @@ from relay.test.campaigns.faults_cluster import CLIENT, FaultNode, patiently, re
 
 CHANNELS: Final = ("still.1", "still.2", "still.3")
 QUEUES: Final = ("parked.0", "parked.1", "parked.2")
-"""Like the channels, one in each Raft group."""
+"""Like the channels, one queue is in each Raft group."""
 MESSAGES: Final = 10
-"""In each channel and queue."""
+"""The number of messages that ``store`` adds to each channel and queue."""
 TTL_MS: Final = 1_800_000
 """Every second message has this TTL. The others expire after a day, by the rule of their channel or queue."""
 

@@ -15,27 +15,27 @@ from relay.test.campaigns.faults_cluster import CLIENT, WAIT_S, patiently
 from relay.test.campaigns.faults_record import Call, Event, Record
 
 KEYS: Final = 8
-"""Keys of a round that all workers share."""
+"""The number of keys that all workers share in a round."""
 PAUSE_S: Final = (0.0, 0.03)
-"""Of a worker between two operations."""
+"""The range of a worker's pause between two operations."""
 PROBE_S: Final = 0.005
-"""Between probes: the resolution of the time to recover."""
+"""The interval between probes, and so the resolution of the measured recovery time."""
 PROBES_MAX: Final = 400
-"""Of one fault under way or done; then it is only the workers who find out when writes are acknowledged again."""
+"""The maximum number of probes per node and fault. After that, only the workers' writes detect the recovery."""
 WATCH_S: Final = 600.0
 PADDING: Final = "-"
-"""Behind a value that is to be long; not kept in the record."""
+"""Appended to values that must be long. It is stripped before they are recorded."""
 
 
 class Traffic:
-    """All clients. ``begin`` a round, ``quiesce`` at its end, ``close``."""
+    """The key-value clients of all nodes. Call ``begin`` before each round and ``quiesce`` after it."""
 
     def __init__(self, urls: dict[int, str], workers: int, seed: int) -> None:
         self.record = Record()
         self.prefix = ""
         self.urls = dict(urls)
         self.watchers: dict[int, Watcher] = {}
-        self._revision = 0  # the latest that a write was acknowledged at
+        self._revision = 0  # the highest revision of an acknowledged write
         self._random = random.Random(seed)
         self._workers = workers
         self._go = asyncio.Event()
@@ -52,27 +52,27 @@ class Traffic:
             await self.join(node)
 
     async def join(self, node: int) -> None:
-        """Clients of one node."""
+        """Start the workers and the watcher of ``node``."""
         clients = self._clients[node] = [await connect(self.urls[node], options=CLIENT) for _ in range(self._workers)]
         self._tasks[node] = [asyncio.create_task(self._work(client)) for client in clients]
         watcher = self.watchers[node] = Watcher(clients[0])
         self._tasks[node].append(asyncio.create_task(watcher.run()))
 
     async def leave(self, node: int) -> None:
-        """They are gone, and what they had under way is unknown."""
+        """Stop the clients of ``node``. The outcome of their requests in flight stays unknown."""
         del self.urls[node], self.watchers[node]
         await self._end(self._tasks.pop(node))
         for client in self._clients.pop(node):
             await client.close()
 
     def begin(self, prefix: str) -> None:
-        """A new record, over keys below ``prefix``."""
+        """Start a round with a new record, using keys under ``prefix``."""
         self.record = Record()
         self.prefix = prefix
         self._go.set()
 
     async def quiesce(self) -> None:
-        """Nobody asks anything any more, and everything asked has ended."""
+        """Pause the workers, and wait until no request is in flight."""
         self._go.clear()
         await asyncio.gather(*self._probes)
         while self._busy:
@@ -80,10 +80,10 @@ class Traffic:
             await self._still.wait()
         for task in [each for tasks in self._tasks.values() for each in tasks]:
             if task.done():
-                task.result()  # a client that ended by itself met a mistake of ours
+                task.result()  # a client only ends early because of a bug in the campaign, so raise it
 
     async def close(self) -> None:
-        """All end."""
+        """Stop and disconnect all clients."""
         self._go.clear()
         await self._end([task for tasks in self._tasks.values() for task in tasks] + list(self._probes))
         for clients in self._clients.values():
@@ -91,8 +91,7 @@ class Traffic:
                 await client.close()
 
     async def probe(self, since_s: float) -> None:
-        """Write a new key each few milliseconds on all nodes until a write that began after ``since_s`` is
-        acknowledged."""
+        """Write a new key on each node every ``PROBE_S`` until a write sent after ``since_s`` is acknowledged."""
         for number in range(PROBES_MAX):
             for node in list(self._clients):
                 task = asyncio.create_task(self._probe(node, number))
@@ -103,7 +102,7 @@ class Traffic:
                 return
 
     async def final_reads(self, node: int) -> int:
-        """Read all shared keys on ``node``, as part of the record; the revision."""
+        """Read and record every shared key on ``node``, and return the current revision."""
         client = self._clients[node][0]
         for number in range(KEYS):
             await self._do(client, f"{self.prefix}k{number}", "read", None)
@@ -111,7 +110,7 @@ class Traffic:
         return int(answer["revision"])
 
     async def pairs(self, node: int) -> list[tuple[str, str, int]]:
-        """All pairs of the round as ``node`` has them, linearizably."""
+        """Read the round's keys linearizably from ``node``, and return each with its value and revision."""
         client, found, start = self._clients[node][0], [], ""
         while True:
             answer = await patiently(partial(ask, client, "range", prefix=self.prefix, start=start))
@@ -121,7 +120,7 @@ class Traffic:
                 return found
 
     async def forget(self, node: int) -> None:
-        """Remove the pairs of the round."""
+        """Delete the round's keys."""
         await patiently(partial(ask, self._clients[node][0], "delete", prefix=self.prefix))
 
     async def status(self, node: int) -> Answer | None:
@@ -132,11 +131,11 @@ class Traffic:
             return None
 
     def untold(self) -> int:
-        """How many changes were acknowledged and told by no node yet."""
+        """Return the number of acknowledged changes that no watcher has received yet."""
         return self._revision + 1 - max(watcher.revision for watcher in self.watchers.values())
 
     async def bulk(self, node: int, number: int, length: int) -> bool:
-        """Write a value of ``length`` on ``node``; whether that was acknowledged."""
+        """Write a value of about ``length`` bytes through ``node``, and return whether it was acknowledged."""
         client = self._clients[node][-1]
         key = f"{self.prefix}b{number % KEYS}"
         return await self._do(client, key, "write", self._value(), PADDING * length) is not None
@@ -172,9 +171,8 @@ class Traffic:
         self._values += 1
         return f"v{self._values}"
 
-    # Any: as in the record.
     async def _do(self, client: Client, key: str, action: str, argument: Any, padding: str = "") -> str | None:
-        """One operation, written down; what was read, '' for what was written or was not there, None for an error."""
+        """Perform and record one operation. Return the value read, "" for a write or missing key, or None on error."""
         record = self.record
         call = record.begin(key, action, argument, time.monotonic())
         try:
@@ -187,7 +185,7 @@ class Traffic:
             self._revision = max(self._revision, answer["revision"])
             return ""
         except NotFound:
-            # Of a read; of a write it is the node's session that is gone, and the node tries again by itself.
+            # For a read, the key is missing. For a write, the node's session has expired, and the node retries.
             record.end(call, "done" if action == "read" else "unknown", time.monotonic(), "")
             return ""
         except Conflict:
@@ -210,14 +208,14 @@ def _condition(call: Call) -> dict[str, Any]:
 
 
 class Watcher:
-    """Everything that one node tells of changed keys, over lost connections too."""
+    """Records every key change that one node reports, resuming after a lost connection."""
 
     def __init__(self, client: Client) -> None:
         self.events: list[Event] = []
         self.revision = 1
-        """All before it was told."""
+        """All changes before this revision have been received."""
         self.gone = 0
-        """Times that the history did not go back far enough."""
+        """The number of times that the node's history did not reach back far enough to resume."""
         self._client = client
         self._told = asyncio.Event()
 
@@ -232,9 +230,9 @@ class Watcher:
                             self._take(answer.value)
             except Gone:
                 self.gone += 1
-                self.revision = 0  # from now on
+                self.revision = 0  # watch from the current revision
             except RelayError:
-                pass  # asked again, on the next connection
+                pass  # retry on the next connection
             await asyncio.sleep(0.05)
 
     def _take(self, answer: dict[str, Any]) -> None:
@@ -245,7 +243,7 @@ class Watcher:
         self._told.set()
 
     async def reached(self, revision: int) -> bool:
-        """Wait until all up to ``revision`` was told; False: it was not."""
+        """Wait until all changes up to ``revision`` have been received. Return False on a timeout."""
         until = time.monotonic() + WAIT_S
         while self.revision <= revision:
             self._told.clear()

@@ -31,17 +31,17 @@ from relay.test.support.servers.node_process import inherited, merged
 
 PORT: Final = 7400
 WAIT_S: Final = 90.0
-"""For what has to happen; a loaded machine takes its time."""
+"""The timeout for anything that must happen eventually. It is long because the machine may be loaded."""
 LOOK_S: Final = 0.05
 CLIENT: Final = ClientOptions(
     connect_timeout_s=2.0, connect_rounds_max=0, backoff_s_min=0.02, backoff_s_max=0.2, request_timeout_s=4.0,
     resume=False,
 )  # fmt: skip
-"""Comes back soon, and never gives up."""
+"""Options for a client that reconnects quickly and never gives up."""
 ONCE: Final = ClientOptions(connect_timeout_s=2.0, request_timeout_s=2.0, resume=False)
 CHANNELS: Final = ("kept.0", "kept.1", "kept.2")
 QUEUES: Final = ("jobs.1", "jobs.2", "jobs.3")
-"""By their slots, one in each group."""
+"""The names hash to slots in different Raft groups, so that each group has one channel and one queue."""
 MEMORY_CHANNELS: Final = ("recent.0", "recent.1", "recent.2")
 GROUPS: Final = (1, 2, 3, 4)
 """The Raft groups. The first stores the keys, and the others store channels and queues."""
@@ -67,13 +67,16 @@ RULES: Final = {
     },
 }
 LISTENERS: Final = {"socket": "relay", "mqtt": "mqtt", "http": "http"}
-"""The protocol of each socket in a node's folder."""
+"""The protocol of each Unix socket in a node's directory."""
 
 T = TypeVar("T")
 
 
 async def patiently(asking: Callable[[], Awaitable[T]]) -> T:
-    """The answer to what may be asked twice: also when all is mended leaders hand over, and a request fails of it."""
+    """Retry an idempotent request until it succeeds or ``WAIT_S`` has passed.
+
+    Even a healthy cluster transfers leadership, which can make a request fail.
+    """
     until = time.monotonic() + WAIT_S
     while True:
         try:
@@ -123,7 +126,12 @@ def rebuilds(log: str) -> list[str]:
 
 
 class FaultNode:
-    """One node. ``change`` is laid over its configuration at the next start, ``environment`` over the campaign's."""
+    """One node's process and files.
+
+    Attributes:
+        change: Overrides that are merged into the configuration at the next start.
+        environment: Variables that are added to the campaign's environment at the next start.
+    """
 
     def __init__(self, cluster: FaultCluster, node: int) -> None:
         self.node = node
@@ -145,23 +153,23 @@ class FaultNode:
 
     @property
     def url(self) -> str:
-        """Where clients reach it."""
+        """The URL that clients connect to."""
         return f"unix:{self.folder}/socket"
 
     @property
     def address(self) -> str:
-        """Where other nodes reach it, an endpoint string."""
+        """The endpoint string that other nodes connect to."""
         network = self.cluster.network
         return f"tcp:{network.address(self.node) if network is not None else '127.0.0.1'}:{self.port}"
 
     @property
     def running(self) -> bool:
-        """Whether the process lives."""
+        """Whether the process is running."""
         return self.process is not None and self.process.poll() is None
 
     @property
     def log(self) -> str:
-        """What it wrote."""
+        """The node's log so far."""
         return self.log_file.read_text("utf-8", "replace") if self.log_file.exists() else ""
 
     def mistakes(self) -> list[str]:
@@ -195,7 +203,7 @@ class FaultNode:
         return sum(float(line.split()[-1]) for line in text.splitlines() if line.startswith(name) and label in line)
 
     def config(self) -> dict[str, Any]:
-        """Its configuration."""
+        """Return the configuration for the next start."""
         cluster = self.cluster
         interface = "0.0.0.0" if cluster.network is not None else "127.0.0.1"
         peers = [
@@ -218,14 +226,14 @@ class FaultNode:
                 "peers": peers,
                 "profile": cluster.profile,
                 "secret": "the secret of the faults",
-                # Small, so that a round is enough to see snapshots and logs that begin behind them.
+                # Small enough for snapshots and log compaction to occur within one round.
                 "snapshot_log_bytes": cluster.snapshot_log_bytes,
             },
         }
         return merged(base, self.change)
 
     def start(self) -> None:
-        """Start it; it is not waited for."""
+        """Start the process, without waiting until it is ready."""
         file = self.folder / "relay.json"
         file.write_text(json.dumps(self.config()))
         script = shutil.which("twistd", path=os.path.dirname(self.python)) or "twistd"
@@ -242,18 +250,18 @@ class FaultNode:
             )
 
     def signal(self, number: int) -> None:
-        """Send a signal, if it lives."""
+        """Send a signal to the process if it is running."""
         if self.process is not None and self.process.poll() is None:
             self.process.send_signal(number)
 
     def kill(self) -> None:
-        """SIGKILL, and wait for its end."""
+        """Kill the process with SIGKILL, and wait until it has exited."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
 
     async def ended(self, seconds: float = WAIT_S) -> int | None:
-        """Wait for its end; the status, or None when it lives on."""
+        """Wait for the process to exit, and return its status, or None if it is still running after ``seconds``."""
         assert self.process is not None
         until = time.monotonic() + seconds
         while time.monotonic() < until:
@@ -265,7 +273,7 @@ class FaultNode:
 
 
 class FaultCluster:
-    """``nodes`` by id; the first three found it. ``close`` ends and removes everything."""
+    """A cluster that starts with three voters. ``nodes`` maps node IDs to nodes."""
 
     def __init__(self, *, namespaces: bool, snapshot_log_bytes: int = 1 << 20, profile: str = "lan") -> None:
         self.profile = profile
@@ -283,28 +291,28 @@ class FaultCluster:
             raise
 
     def add(self, node: int) -> FaultNode:
-        """A node that is not started."""
+        """Add a node, without starting it."""
         if self.network is not None:
             self.network.add(node)
         self.nodes[node] = made = FaultNode(self, node)
         return made
 
     def others(self, node: int) -> list[FaultNode]:
-        """All but one."""
+        """Return all nodes except ``node``."""
         return [each for each in self.nodes.values() if each.node != node]
 
     def start(self) -> None:
-        """Start all that do not run."""
+        """Start every node that is not running."""
         for each in self.nodes.values():
             if not each.running:
                 each.start()
 
     async def status(self, node: int) -> Answer | None:
-        """The node's view of the first group; None while it cannot be asked."""
+        """Return the node's view of the first Raft group, or None if it does not respond."""
         return await self._ask(node, "$raft.status")
 
     async def followed(self) -> bool:
-        """Whether each node knows that all groups have the voters of the first."""
+        """Return whether every node reports that all Raft groups have adopted ``voters``."""
         for node in self.nodes:
             shown = await self._ask(node, "$admin.cluster.show")
             if shown is None or any(set(map(int, each["voters"])) != self.voters for each in shown["groups"]):
@@ -348,7 +356,7 @@ class FaultCluster:
         return answer
 
     async def leader(self, *among: int) -> int:
-        """The node that leads, once all of ``among`` (default: all) say the same. Raises TimeoutError."""
+        """Wait until the nodes ``among`` (default: all) agree on a leader, and return it. Raises ``TimeoutError``."""
         until = time.monotonic() + WAIT_S
         wanted = among or tuple(self.nodes)
         while True:
@@ -361,7 +369,7 @@ class FaultCluster:
             await asyncio.sleep(LOOK_S)
 
     def close(self) -> None:
-        """See the class."""
+        """Kill all nodes, and remove their mounts, network and files."""
         for each in (*self.nodes.values(), *self.retired):
             each.signal(signal.SIGCONT)
             each.kill()

@@ -22,29 +22,29 @@ from relay.test.campaigns.faults_sessions import migrations, revocations
 
 LOSS_PERCENT: Final = 20
 NARROW_BITS_PER_S: Final = 200_000
-"""Less than a node has to say."""
+"""Less bandwidth than a node needs."""
 FLOOD_BYTES: Final = 20_000
 FLOOD_AT_ONCE: Final = 20
 HOUR_S: Final = 3600
 SLOW_US: Final = 200_000
-"""Of each sync of a slow disk."""
+"""The delay that a slow disk adds to each sync."""
 SLOW_S: Final = 2.0
 ROOM_BYTES: Final = 16 << 20
-"""Beyond what a node has, on the small disk that fills up."""
+"""The initial free space on the small disk that is filled up."""
 BULK_BYTES: Final = 100_000
 BULK_WINDOW: Final = 8
 BULK_AHEAD: Final = 30
-"""Changes; of a hundred kilobytes each a node's history has 83."""
+"""The number of changes by which bulk writes may run ahead of the watchers. A node's history holds 83 of 100 kB."""
 BULK_TOTAL_BYTES: Final = 400 << 20
-"""A segment of the log is made ahead; so much is written at most until a full disk is felt."""
+"""The maximum to write before a full disk must have an effect. It is large because log segments are preallocated."""
 STALLED_S: Final = 3.0
 FINE_S: Final = 0.002
-"""Between looks for the moment from which time is taken."""
+"""The poll interval for detecting the moment from which recovery is timed."""
 
 
 @attrs.frozen
 class Fault:
-    """``needs``: network, strace or mount; without it rounds are skipped."""
+    """A named fault. It is skipped if the facility that it ``needs`` (network, strace or mount) is unavailable."""
 
     name: str
     run: Callable[[Scene], Awaitable[None]]
@@ -59,7 +59,7 @@ async def _killed(scene: Scene, role: str) -> None:
 
 
 async def _terminated(scene: Scene, role: str) -> None:
-    """The orderly stop: sessions and leadership are handed over first."""
+    """Stop a node gracefully, so that it hands over its sessions and leadership first."""
     node = scene.victim(role)
     scene.strike(partial(node.signal, signal.SIGTERM))
     await scene.hold()
@@ -104,7 +104,7 @@ async def _all_silent(scene: Scene) -> None:
 
 
 async def _cut(scene: Scene, role: str, ways: str) -> None:
-    """``in``: the node hears nobody; ``out``: nobody hears it; ``both``."""
+    """Drop a node's incoming packets, its outgoing packets or both. ``ways`` is ``in``, ``out`` or ``both``."""
     network = scene.network
     node = scene.victim(role).node
 
@@ -123,7 +123,7 @@ async def _cut(scene: Scene, role: str, ways: str) -> None:
 
 
 async def _one_link(scene: Scene) -> None:
-    """Leader and one follower do not hear each other, the third hears both."""
+    """Cut the link between the leader and one follower. The third node still reaches both."""
     network, leader, follower = scene.network, scene.leader.node, scene.follower.node
 
     def cut() -> None:
@@ -158,7 +158,7 @@ async def _narrow(scene: Scene, role: str) -> None:
 
 
 async def _flood(scene: Scene) -> None:
-    """A client publishes to the leader as fast as that reads, and clients of the other nodes have subscribed."""
+    """Publish to the leader as fast as it reads, with subscribers on the other nodes."""
     nodes = (scene.leader, *scene.cluster.others(scene.leader.node))
     clients = [await connect(each.url, options=CLIENT) for each in nodes]
 
@@ -181,7 +181,7 @@ async def _flood(scene: Scene) -> None:
 
 
 async def _failing_sync(scene: Scene, role: str) -> None:
-    """The process has to end by itself: what the kernel has dropped after a failed sync is not known."""
+    """Make a node's syncs fail. It must exit, because it cannot know which writes the kernel has dropped."""
     node = scene.victim(role)
     strace = Strace(node, "error=EIO:when=1+")
     await strace.attach()
@@ -211,11 +211,11 @@ async def _slow_sync(scene: Scene, role: str) -> None:
 
 
 async def _full(scene: Scene, role: str) -> None:
-    """A small disk fills up to the last byte, until nothing more goes into the log; then there is room again."""
+    """Fill a node's disk to the last byte until its log stops growing, and then free the space."""
     node = scene.victim(role)
     await _to_small_disk(scene, node)
     await scene.cluster.leader()
-    if role == "leader":  # it was, and handed over to be moved
+    if role == "leader":  # it handed over its leadership when it was stopped for the move
         await scene.ask_leader(list(scene.cluster.nodes), "transfer", node.node)
     ballast = node.data / "ballast"
 
@@ -225,7 +225,7 @@ async def _full(scene: Scene, role: str) -> None:
                 file.write(bytes(1 << 16))
 
     async def keep_full() -> None:
-        """The node makes room, by snapshots and by segments that it removes."""
+        """Keep refilling the disk, because the node frees space by taking snapshots and removing segments."""
         while True:
             await asyncio.sleep(FINE_S)
             fill()
@@ -235,7 +235,7 @@ async def _full(scene: Scene, role: str) -> None:
     felt = await _bulk_until_full(scene, node)
     if not felt:
         scene.problems.append(f"node {node.node} wrote on, though its disk is full")
-    scene.strike(lambda: None)  # from here: the log takes nothing more
+    scene.strike(lambda: None)  # time the recovery from the moment when the log has stopped growing
     await scene.hold()
     if node.running:
         await scene.reports(node, "disk")
@@ -250,7 +250,7 @@ async def _full(scene: Scene, role: str) -> None:
 
 
 async def _bulk_until_full(scene: Scene, node: FaultNode) -> bool:
-    """Write much until ``node`` lags behind, does not answer, or ended."""
+    """Write large values until ``node`` stalls, stops responding or exits. Return False if it never does."""
     done = total = 0
     others = [each.node for each in scene.cluster.others(node.node)]
 
@@ -262,7 +262,7 @@ async def _bulk_until_full(scene: Scene, node: FaultNode) -> bool:
 
     number, tasks, last, moved_s = 0, set[asyncio.Task[None]](), (-1, -1), asyncio.get_running_loop().time()
     while total < BULK_TOTAL_BYTES and node.running:
-        # Never so far ahead that the history has gone before it is told: then nothing could be compared.
+        # Stay close to the watchers. If changes left the history before they saw them, nothing could be compared.
         while len(tasks) < BULK_WINDOW and scene.traffic.untold() < BULK_AHEAD:
             number += 1
             tasks.add(asyncio.create_task(one(number)))
@@ -316,7 +316,7 @@ async def _command(*argv: str) -> None:
 
 
 async def _erased(scene: Scene, role: str) -> None:
-    """An emptied voter may not come back under its id: what it had acknowledged, and its votes, are gone."""
+    """Erase a voter's data. It must not rejoin under its ID, because its votes and acknowledged entries are gone."""
     node = scene.victim(role)
     scene.strike(node.kill)
     await scene.hold()
@@ -327,7 +327,8 @@ async def _erased(scene: Scene, role: str) -> None:
 
 
 async def _stale(scene: Scene) -> None:
-    """A voter whose disk is an old copy of itself lacks what it had acknowledged since: as bad as an emptied one."""
+    """Restore an old copy of a voter's data. Like an erased voter, it lacks acknowledged entries and must not rejoin.
+    """
     node, old = scene.follower, scene.follower.folder / "old"
     node.kill()
     await asyncio.to_thread(shutil.copytree, node.data, old)
@@ -356,7 +357,7 @@ async def _caught_up(scene: Scene, node: FaultNode) -> None:
 
 
 async def _wrong_file(scene: Scene) -> None:
-    """A file of another cluster, another node or other voters: one line, and no start."""
+    """Configure a node with the wrong cluster name, ID, voters or address. It must report the error and not start."""
     node = scene.follower
     scene.strike(node.kill)
     await scene.hold()
@@ -378,7 +379,7 @@ async def _wrong_file(scene: Scene) -> None:
 
 
 async def _wrong_secret(scene: Scene) -> None:
-    """A node comes back with another secret: it says so, gets no links, and the others go on."""
+    """Restart a node with the wrong secret. It must report that and get no links, while the others keep working."""
     node = scene.follower
     scene.strike(node.kill)
     at = len(node.log)
@@ -431,4 +432,8 @@ FAULTS: Final[dict[str, Fault]] = {
         Fault("wrong-secret", _wrong_secret),
     )
 }
-"""``leader``, ``follower``: who it was when the round began. ``deaf`` hears nobody, nobody hears ``mute``."""
+"""All faults by name.
+
+``leader`` and ``follower`` are the roles at the start of the round. ``deaf`` drops a node's incoming packets, and
+``mute`` its outgoing ones.
+"""

@@ -23,28 +23,33 @@ from typing import Final
 from relay.test.campaigns.faults_order import OrderChecker, Position
 
 SHOWN_MAX: Final = 5
-"""Problems of a kind that are named."""
+"""The maximum number of problems of each kind that are reported per round."""
 
 FENCE: Final = 0
 """The value of publications that only mark where a round begins or ends."""
 
 Stored = tuple[int, int]
-"""Offset and number."""
+"""A message's offset and number."""
 
 
 class Ledger:
-    """``counts``: by what became of messages. ``problems``: those that were found since they were last taken."""
+    """Records messages and checks the rules in the module docstring.
+
+    Attributes:
+        counts: The number of messages with each outcome, and of each kind of violation.
+        problems: The problems found since the last ``end_round``.
+    """
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
         self.problems: list[str] = []
         self.undelivered: set[int] = set()
-        """Acknowledged puts that no consumer has got yet."""
+        """The acknowledged puts that no consumer has received yet."""
         self.order = OrderChecker(self._wrong)
         self._sent = 0
         self._found: Counter[str] = Counter()
         self._not_done: set[int] = set()
-        self._acknowledged: dict[str, list[Stored]] = defaultdict(list)  # and not compared yet
+        self._acknowledged: dict[str, list[Stored]] = defaultdict(list)  # not yet compared with a history
         self._places: dict[int, tuple[str, int]] = {}
         self._numbers: dict[tuple[str, int], int] = {}  # in this round, by queue or epoch and offset
         self._offsets: dict[int, int] = {}  # of this round's acknowledged puts
@@ -52,17 +57,17 @@ class Ledger:
         self._settled: set[int] = set()
 
     def number(self) -> int:
-        """Of the next message."""
+        """Return a unique number for the next message."""
         self._sent += 1
         return self._sent
 
     def published(self, channel: str, offset: int, number: int) -> None:
-        """A publication was acknowledged."""
+        """Record an acknowledged publication to a durable history."""
         self.counts["publications"] += 1
         self._acknowledged[channel].append((offset, number))
 
     def put(self, queue: str, offset: int, number: int) -> None:
-        """A put was acknowledged; a consumer may have it already."""
+        """Record an acknowledged put. A consumer may already have received it."""
         self.counts["puts"] += 1
         self._occupy(queue, offset, number)
         self._offsets[number] = offset
@@ -103,7 +108,7 @@ class Ledger:
             del self._acknowledged[name]
 
     def failed(self, number: int, outcome: str) -> None:
-        """It was not acknowledged."""
+        """Record that sending a message failed with the outcome ``not_done`` or ``unknown``."""
         self.counts[outcome] += 1
         if outcome == "not_done":
             self._not_done.add(number)
@@ -111,11 +116,11 @@ class Ledger:
                 self._wrong("done_after_all", f"{number} is stored, though its client heard not_done")
 
     def unanswered(self, number: int, what: str) -> None:
-        """It was sent, the connection stood, and its client waited in vain."""
+        """Report a request that timed out although its connection stayed up."""
         self._wrong("unanswered", f"the {what} of {number} was never answered")
 
     def delivered(self, queue: str, offset: int, number: int, *, ordered: bool = False) -> None:
-        """A consumer has got it. ``ordered``: it has the queue's ordering key."""
+        """Record a delivery to a consumer. ``ordered`` is True if the message has the queue's ordering key."""
         self.undelivered.discard(number)
         self._occupy(queue, offset, number)
         if ordered and number not in self._places:
@@ -126,11 +131,11 @@ class Ledger:
         self._store(queue, offset, number)
 
     def settled(self, number: int) -> None:
-        """A consumer's acknowledgement was answered. Another consumer may have it on its way, in this round."""
+        """Record a confirmed acknowledgement. A redelivery may already be in flight, so this round still allows one."""
         self._settling.add(number)
 
     def history(self, channel: str, stored: Sequence[Stored]) -> None:
-        """All that a channel has got since the last call."""
+        """Check the messages that a channel has stored since the previous call."""
         there = set(stored)
         for offset, number in stored:
             self._store(channel, offset, number)
@@ -139,7 +144,7 @@ class Ledger:
                 self._wrong("lost", f"{number} was acknowledged at {offset} of {channel}, and is not there")
 
     def followed(self, who: str, channel: str, got: Sequence[Stored], stored: Sequence[Stored], first: int) -> None:
-        """A subscriber has ``got`` these; ``first``: from this offset of what is ``stored`` on it has to."""
+        """Check that a subscriber ``got`` everything that is ``stored`` from offset ``first`` on."""
         begin = min(first, got[0][0]) if got else first
         wanted = [each for each in stored if each[0] >= begin]
         got = [each for each in got if stored[0][0] <= each[0] <= stored[-1][0]]
@@ -148,7 +153,7 @@ class Ledger:
             self._wrong("gaps", f"{who} got {got[at:][:3]} of {channel} for {wanted[at:][:3]}")
 
     def end_round(self) -> list[str]:
-        """Its consumers are gone; the problems."""
+        """Run the final checks of a round whose consumers have disconnected, and return its problems."""
         for number in sorted(self.undelivered):
             self._wrong("lost", f"the put of {number} was acknowledged, and is not delivered")
         self.undelivered.clear()

@@ -19,7 +19,7 @@ COPIES: Final = (RecordType.COPY, RecordType.COPY_CONF_CHANGE, RecordType.COPY_C
 
 
 class LogContent:
-    """What a log holds of the group: term and checksum by index, and how far it is known to be committed."""
+    """Reads one Raft group from a log: the term and checksum of each entry, and the highest known commit index."""
 
     def __init__(self, directory: Path) -> None:
         self.entries: dict[int, tuple[int, int]] = {}
@@ -34,7 +34,7 @@ class LogContent:
         entries = self.entries
         if record.kind in ENTRIES:
             at = record.index
-            while at in entries:  # what stood there and behind it was replaced
+            while at in entries:  # the new entry replaces this one and all later ones
                 del entries[at]
                 at += 1
             entries[record.index] = (record.term, zlib.crc32(record.payload))
@@ -48,7 +48,7 @@ class LogContent:
 
 
 def log_differences(directories: Mapping[int, Path]) -> list[str]:
-    """Where logs contradict one another."""
+    """Describe where the nodes' logs contradict each other."""
     logs = {node: LogContent(directory) for node, directory in directories.items()}
     found = []
     for (one, first), (other, second) in combinations(logs.items(), 2):
@@ -57,7 +57,7 @@ def log_differences(directories: Mapping[int, Path]) -> list[str]:
         different = [index for index in both if first.entries[index] != second.entries[index]]
         if different:
             found.append(f"the logs of nodes {one} and {other} differ at {different[:5]}, all committed")
-        # The same index and term mean the same entry, committed or not: otherwise two led in that term.
+        # Entries with the same index and term must be equal, committed or not, or the term had two leaders.
         for index in first.entries.keys() & second.entries.keys():
             (term, content), (other_term, other_content) = first.entries[index], second.entries[index]
             if term == other_term and content != other_content:

@@ -40,10 +40,13 @@ from relay.test.campaigns.faults_order import Position
 
 PACE_S: Final = 0.005
 PUTS: Final = 0.2
-"""The part of all messages that goes into queues."""
+"""The fraction of all messages that goes to queues."""
 MIXED: Final = 0.05
-"""The part of the puts that the publisher sends. Each change between both kinds waits for a commit: with more of them a
-slow cluster falls behind by minutes."""
+"""The fraction of the puts that the publishing client sends.
+
+Each switch between publishing and enqueuing waits for a commit, so a larger fraction puts a slow cluster minutes
+behind.
+"""
 IN_MEMORY: Final = 0.15
 """The share of the publications that goes to in-memory histories."""
 ORDERED_EVERY: Final = 20
@@ -51,19 +54,23 @@ ORDERED_EVERY: Final = 20
 BATCH: Final = 200
 """The publications in a batch. They go to one channel through one connection, so they share log entries and syncs."""
 READS: Final = 0.05
-"""Reads of a history for each single message."""
+"""The number of history reads per unbatched message."""
 FENCE_S: Final = 3.0
 """How long a fence in an in-memory history may take to arrive, before it is presumed lost with its epoch."""
 UNDER_WAY_MAX: Final = 200
-"""Of one client."""
+"""The maximum number of requests in flight per client."""
 SENDER: Final = msgspec.structs.replace(CLIENT, request_timeout_s=WAIT_S)
-"""It waits for its answers: what it gave up would be under way still, and not counted."""
+"""Senders use a long timeout, because an abandoned request would still be in flight without being counted."""
 FOLLOWER: Final = msgspec.structs.replace(CLIENT, resume=True, request_timeout_s=WAIT_S, close_timeout_s=1.0)
 
 
 class Follower:
-    """Subscribes to all channels and consumes all queues, for one round. ``back_s``: each time from a new session until
-    it has all that it missed; ``new_sessions``: how many it had to begin."""
+    """A client that subscribes to all channels and consumes all queues for one round.
+
+    Attributes:
+        back_s: For each new session, the time it took to recover all missed messages.
+        new_sessions: The number of reconnects that could not resume the session.
+    """
 
     def __init__(self, name: str, ledger: Ledger) -> None:
         self.name = name
@@ -80,7 +87,7 @@ class Follower:
         self._since_s = 0.0
 
     async def open(self, urls: list[str]) -> Client:
-        """At the first of ``urls`` that answers."""
+        """Connect to the first of ``urls`` that responds, and subscribe and consume."""
         client = await connect(
             *urls, prefer=True, options=FOLLOWER, on_state=self._changed, on_recovered=self._recovered,
             on_notice=lambda name, error: self._ledger.counts.update(notices=1),
@@ -95,12 +102,12 @@ class Follower:
         return client
 
     async def close(self) -> None:
-        """It leaves."""
+        """Disconnect the client."""
         if self._client is not None:
             await self._client.close()
 
     def has(self, ends: Mapping[str, int]) -> bool:
-        """Whether it has got as far as these offsets."""
+        """Return whether it has received each channel in ``ends`` up to the given offset."""
         return all(self.got[channel] and self.got[channel][-1][0] >= end for channel, end in ends.items())
 
     def has_in_memory(self, channel: str, at: Position) -> bool:
@@ -122,7 +129,7 @@ class Follower:
         try:
             await delivery.ack()
         except RelayError:
-            self._ledger.counts["settling_failed"] += 1  # it comes again
+            self._ledger.counts["settling_failed"] += 1  # the message will be redelivered
         else:
             self._ledger.settled(delivery.value)
 
@@ -169,14 +176,14 @@ class Messages:
         self._in_flight: dict[Client, set[asyncio.Task[None]]] = defaultdict(set)
         self._sending: list[asyncio.Task[None]] = []
         self._changed_s = 0.0
-        """When a client's connection came or went last: what was asked before may have waited for that."""
+        """When a client last connected or disconnected. Earlier requests may have timed out because of that."""
         self._compared = dict.fromkeys(CHANNELS, 0)
         self._compared_in_memory: dict[str, Position] = dict.fromkeys(MEMORY_CHANNELS, ("", 0))
         self._times: dict[str, list[tuple[float, float]]] = {}
-        """Of each channel's acknowledged publications: when they were sent, and answered."""
+        """The send and acknowledgement times of each channel's acknowledged publications."""
 
     async def begin(self) -> None:
-        """Subscribers come; from then on messages are sent."""
+        """Connect the subscribers, and then start sending."""
         await self._connect()
         self.followers = [Follower(f"the subscriber that began on node {node}", self.ledger) for node in self._urls]
         routes = [[url, *(each for each in self._urls.values() if each != url)] for url in self._urls.values()]
@@ -194,7 +201,7 @@ class Messages:
         return migrant
 
     def recovered_s(self, since_s: float) -> float | None:
-        """The moment at which each channel had acknowledged a publication that was sent after ``since_s``."""
+        """Return the time by which every channel had acknowledged a publication sent after ``since_s``, or None."""
         firsts = []
         for times in self._times.values():
             later = islice(times, bisect.bisect_left(times, since_s, key=lambda each: each[1]), None)
@@ -202,9 +209,9 @@ class Messages:
         return max(firsts) if all(firsts) else None
 
     async def end(self) -> list[str]:
-        """All is mended: nothing more is sent, and everything is compared. The problems."""
+        """Stop sending, run all checks, and return the problems. Call this after the fault has been repaired."""
         await cancel(self._sending)
-        await self._connect()  # first: what waits for a node that was replaced ends with its client
+        await self._connect()  # first, because closing a replaced node's clients ends their pending requests
         await asyncio.gather(*(task for tasks in self._in_flight.values() for task in tasks))
         ledger, ends = self.ledger, await self._fence()
         await until(lambda: not ledger.undelivered and all(each.has(ends) for each in self.followers))
@@ -217,7 +224,7 @@ class Messages:
         return ledger.end_round()
 
     async def close(self) -> None:
-        """All end."""
+        """Stop sending, and disconnect all clients."""
         await cancel(self._sending)
         clients = (*self._clients.values(), *self._putters.values(), *self._readers.values())
         await asyncio.gather(*(each.close() for each in self.followers), *(each.close() for each in clients))
@@ -263,7 +270,7 @@ class Messages:
         return all(each.has_in_memory(channel, at) for each in self.followers)
 
     async def _connect(self) -> None:
-        """Clients to each node that there is now."""
+        """Connect clients to new nodes, and close those of nodes that were removed."""
         for clients in (self._clients, self._putters, self._readers):
             for node in clients.keys() - self._urls.keys():
                 await clients.pop(node).close()
@@ -274,7 +281,7 @@ class Messages:
         self._changed_s = time.monotonic()
 
     async def _fence(self) -> dict[str, int]:
-        """The offsets of one more publication in each channel."""
+        """Publish a fence to each durable channel, and return the offsets."""
         client = next(iter(self._clients.values()))
         found = await asyncio.gather(*(patiently(partial(client.publish, channel, FENCE)) for channel in CHANNELS))
         return {channel: _position(each)[1] for channel, each in zip(CHANNELS, found, strict=True)}

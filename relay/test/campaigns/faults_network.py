@@ -21,15 +21,18 @@ from typing import Final
 
 NETWORK: Final = "198.18.0"
 NODES_MAX: Final = 250
-"""Addresses of the network."""
+"""Limited by the addresses in the /24 network."""
 BRIDGE: Final = "02:00:00:00:00:01"
-"""Without an address of its own a bridge takes the lowest of its ports: a new port would cut off those who send to the
-bridge as their router, for as long as they remember the old one."""
+"""A fixed MAC address for the bridge.
+
+Without one, a bridge uses the lowest address of its ports. Adding a port could then change it, and cut off hosts that
+use the bridge as their router until their ARP entries expire.
+"""
 _count = itertools.count()
 
 
 def run(*argv: str) -> None:
-    """Run a command. Raises ``OSError`` with what it said."""
+    """Run a command. Raises ``OSError`` with its error output if it fails."""
     done = subprocess.run(argv, capture_output=True, text=True, check=False)
     if done.returncode:
         raise OSError(f"{' '.join(argv)}: {done.stderr.strip()}")
@@ -47,7 +50,7 @@ def can_create_network() -> bool:
 
 
 class Network:
-    """See the module. Raises OSError when the kernel does not let us."""
+    """A bridge with one network namespace per node. Raises ``OSError`` if the kernel does not permit it."""
 
     def __init__(self) -> None:
         self._name = f"relay-{os.getpid()}-{next(_count)}"
@@ -62,7 +65,7 @@ class Network:
             raise
 
     def add(self, node: int) -> None:
-        """Make the namespace of ``node``."""
+        """Create the namespace of ``node``, and attach it to the bridge."""
         assert 0 < node <= NODES_MAX
         space, switch, port = f"{self._name}-n{node}", self._switch, f"n{node}"
         run("ip", "netns", "add", space)
@@ -76,33 +79,33 @@ class Network:
         self._nft(node, "add chain inet faults arriving { type filter hook input priority 0 ; }")
 
     def address(self, node: int) -> str:
-        """Where the others reach ``node``."""
+        """Return the IP address of ``node``."""
         return f"{NETWORK}.{node}"
 
     @property
     def switch(self) -> str:
-        """The name of the namespace of the bridge."""
+        """The name of the bridge's namespace."""
         return self._switch
 
     def space(self, node: int) -> str:
-        """The name of the namespace of ``node``."""
+        """Return the name of the namespace of ``node``."""
         return self._spaces[node]
 
     def inside(self, node: int, argv: Sequence[str]) -> list[str]:
-        """The command line that runs ``argv`` in the namespace; the process keeps its id."""
+        """Return a command line that runs ``argv`` in the node's namespace without forking, so the PID is the same."""
         return ["nsenter", f"--net=/run/netns/{self._spaces[node]}", *argv]
 
     def cut(self, at: int, source: int) -> None:
-        """``at`` gets nothing from ``source`` any more."""
+        """Drop all packets that node ``at`` receives from ``source``."""
         self._nft(at, f"add rule inet faults arriving ip saddr {self.address(source)} drop")
 
     def lose(self, at: int, percent: int) -> None:
-        """``at`` loses so many of the packets that arrive, at random."""
+        """Randomly drop ``percent`` of the packets that node ``at`` receives."""
         self._nft(at, f"add rule inet faults arriving iifname eth0 numgen random mod 100 < {percent} drop")
 
     @contextlib.contextmanager
     def narrow(self, node: int, bits_per_s: int) -> Iterator[None]:
-        """No more leaves ``node`` for the length of a ``with`` block; the rest waits, for up to a second."""
+        """Limit the outgoing bandwidth of ``node`` in a ``with`` block. Excess packets queue for up to a second."""
         change = ("tc", "-n", self._spaces[node], "qdisc")
         run(*change, "add", "dev", "eth0", "root", "tbf", "rate", str(bits_per_s), "burst", "3000", "latency", "1s")
         try:
@@ -111,12 +114,12 @@ class Network:
             run(*change, "del", "dev", "eth0", "root")
 
     def mend(self) -> None:
-        """All is well again."""
+        """Undo every ``cut`` and ``lose``."""
         for node in self._spaces:
             self._nft(node, "flush chain inet faults arriving")
 
     def close(self) -> None:
-        """Remove all namespaces; who is still in one keeps it until it ends."""
+        """Delete all namespaces. One that still has processes lives on until they exit."""
         for space in (*self._spaces.values(), self._switch):
             subprocess.run(["ip", "netns", "delete", space], capture_output=True, check=False)
         self._spaces.clear()

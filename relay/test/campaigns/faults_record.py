@@ -23,14 +23,14 @@ from relay.test.campaigns.kv_histories import register
 from relay.test.support.models.linearizability import Operation, linearizable_by_key
 
 SHOWN_MAX: Final = 5
-"""Problems of a kind that are named."""
+"""The maximum number of problems that are reported per round."""
 Event = tuple[int, str, str]
-"""A change: revision, key, value."""
+"""The revision, key and value of a change."""
 
 
 @attrs.define(eq=False)
 class Call:
-    """One operation. ``moment`` orders calls and returns; ``began_s`` and ``ended_s`` are on the monotonic clock."""
+    """One operation. ``called`` and ``returned`` are logical times; ``began_s`` and ``ended_s`` are monotonic times."""
 
     key: str
     action: str  # read, write, cas
@@ -45,33 +45,33 @@ class Call:
 
     @property
     def value(self) -> str:
-        """What it writes."""
+        """The value that the operation writes."""
         return str(self.argument[1] if self.action == "cas" else self.argument)
 
 
 class Record:
-    """One round's."""
+    """The operations of one round."""
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
         self._moment = 0
 
     def begin(self, key: str, action: str, argument: Any, now_s: float) -> Call:
-        """An operation is sent."""
+        """Record that an operation was sent, and return it."""
         self._moment += 1
         call = Call(key, action, argument, self._moment, now_s)
         self.calls.append(call)
         return call
 
     def end(self, call: Call, end: str, now_s: float, result: Any = None, revision: int = 0) -> None:
-        """It ended."""
+        """Record the outcome of an operation."""
         self._moment += 1
         call.end, call.ended_s, call.result, call.revision = end, now_s, result, revision
         if end != "unknown":
             call.returned = self._moment
 
     def counts(self) -> Counter[str]:
-        """How many writes and reads ended how."""
+        """Count the successful reads, and the writes by outcome."""
         found: Counter[str] = Counter()
         for call in self.calls:
             if call.action == "read":
@@ -81,7 +81,7 @@ class Record:
         return found
 
     def recovered_s(self, since_s: float) -> float | None:
-        """The moment of the first acknowledgement of a write that began after ``since_s``."""
+        """Return the time of the first acknowledgement of a write sent after ``since_s``, or None."""
         ends = [
             call.ended_s
             for call in self.calls
@@ -89,10 +89,10 @@ class Record:
         ]
         return min(ends) if ends else None
 
-    # --- what has to be true ----------------------------------------------------------------------------------------
+    # --- invariants -------------------------------------------------------------------------------------------------
 
     def lost(self, history: Iterable[Event]) -> list[str]:
-        """Acknowledged writes that the history does not have where they were said to be."""
+        """Describe each acknowledged write that is not in the history at its reported revision."""
         there = set(history)
         return [
             f"{call.key} = {call.value} was acknowledged at revision {call.revision}, and is not there"
@@ -101,7 +101,7 @@ class Record:
         ]
 
     def problems(self, history: Iterable[Event]) -> list[str]:
-        """Whatever else contradicts the history, or itself."""
+        """Describe the violations other than lost writes."""
         history = list(history)
         found: list[str] = []
         times = Counter((key, value) for _, key, value in history)
@@ -122,7 +122,7 @@ class Record:
         return found[:SHOWN_MAX]
 
     def operations(self) -> list[Operation]:
-        """As the checker takes them; the key is in the argument."""
+        """Convert the calls for the linearizability checker. Each argument is paired with its key."""
         found = []
         for call in self.calls:
             if call.end == "not_done" or (call.action == "read" and call.end == "unknown"):

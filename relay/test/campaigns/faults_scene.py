@@ -20,14 +20,14 @@ from relay.test.campaigns.faults_messages import Messages
 from relay.test.campaigns.faults_network import Network
 
 BEFORE_S: Final = (0.2, 0.5)
-"""Of traffic before the fault."""
+"""The minimum and maximum duration of the traffic before the fault."""
 SILENCE_S: Final = 5.0
-"""A fault that leaves no majority is mended after this; then nothing can be acknowledged before."""
+"""A fault that leaves no majority is repaired after this time, because nothing can be acknowledged while it lasts."""
 SYNCS: Final = "fsync,fdatasync,sync_file_range"
 
 
 class Strace:
-    """Injects into the system calls of a running process. ``injected``: how often it did."""
+    """Injects errors or delays into the sync system calls of a running node. ``detach`` counts them in ``injected``."""
 
     def __init__(self, node: FaultNode, what: str) -> None:
         self.injected = 0
@@ -37,7 +37,7 @@ class Strace:
         self._process: asyncio.subprocess.Process | None = None
 
     async def attach(self) -> None:
-        """From now on. Raises TimeoutError."""
+        """Start strace on the node's process."""
         node = self._node
         assert node.process is not None
         self._file.unlink(missing_ok=True)
@@ -47,12 +47,12 @@ class Strace:
         )  # fmt: skip
 
     def count(self) -> int:
-        """Calls that were injected into, so far."""
+        """Return the number of system calls that have been failed or delayed so far."""
         text = self._file.read_text("utf-8", "replace") if self._file.exists() else ""
         return text.count("(INJECTED)") + text.count("(DELAYED)")
 
     async def detach(self) -> None:
-        """Let go."""
+        """Stop strace, and set ``injected``."""
         process = self._process
         assert process is not None
         with contextlib.suppress(ProcessLookupError):
@@ -63,7 +63,7 @@ class Strace:
 
 
 class Scene:
-    """What a fault has to work with. ``leader`` and ``follower`` are those of the round's beginning."""
+    """The cluster, clients and helpers that a fault uses. ``leader`` and ``follower`` are as of the round's start."""
 
     def __init__(
         self, cluster: FaultCluster, traffic: Traffic, messages: Messages, dice: random.Random, leader: int,
@@ -90,22 +90,24 @@ class Scene:
         return self.cluster.network
 
     def victim(self, role: str) -> FaultNode:
-        """``leader`` or ``follower``."""
+        """Return the node with ``role``, which is ``leader`` or ``follower``."""
         return self.leader if role == "leader" else self.follower
 
     async def before(self) -> None:
-        """Traffic without a fault."""
+        """Let the traffic run for a moment without a fault."""
         await asyncio.sleep(self.dice.uniform(*BEFORE_S))
 
     def strike(self, fault: Callable[[], object]) -> None:
-        """The fault. It blocks, so no client begins anything between its beginning and its end."""
+        """Call ``fault``, and record when. It is synchronous, so no client starts a request while it runs."""
         self.began_s = time.monotonic()
         fault()
         self.struck_s = time.monotonic()
 
     async def hold(self, *, hold_s: float | None = None, lasting_s: float = SILENCE_S) -> None:
-        """Let it last until writes and publications are acknowledged again, but no longer than ``lasting_s``, and a
-        while longer."""
+        """Keep the fault in place until writes and publications are acknowledged again, or for at most ``lasting_s``.
+
+        If writes have recovered, wait a further ``hold_s``, which is random by default.
+        """
         probing = asyncio.create_task(self.traffic.probe(self.struck_s))
         until = time.monotonic() + lasting_s
         while time.monotonic() < until:
@@ -117,17 +119,17 @@ class Scene:
             await asyncio.sleep(self.dice.uniform(0.0, self.hold_s) if hold_s is None else hold_s)
 
     def recovered_s(self) -> float | None:
-        """From the beginning of the fault until a write that began when it was there was acknowledged."""
+        """Return the seconds from the fault until a write sent after it was acknowledged, or None if none was."""
         found = self.traffic.record.recovered_s(self.struck_s)
         return None if found is None else found - self.began_s
 
     def published_s(self) -> float | None:
-        """The same of a publication to each channel: of the group that took longest."""
+        """Return the seconds from the fault until the slowest Raft group acknowledged a new publication, or None."""
         found = self.messages.recovered_s(self.struck_s)
         return None if found is None else found - self.began_s
 
     async def wait(self, condition: Callable[[], bool], problem: str, *, look_s: float = LOOK_S) -> bool:
-        """Wait for ``condition``, looking each ``look_s``; a problem when it does not come."""
+        """Poll ``condition`` every ``look_s`` seconds. On a timeout, record ``problem`` and return False."""
         until = time.monotonic() + WAIT_S
         while not condition():
             if time.monotonic() > until:
@@ -186,7 +188,7 @@ class Scene:
         self.problems += await canaries.consume(node)
 
     async def refuses(self, node: FaultNode, *words: str) -> None:
-        """Start ``node``: it has to end by itself with another status than 0, and say one of ``words``."""
+        """Start ``node``, and check that it logs one of ``words`` and exits with a non-zero status."""
         at = len(node.log)
         node.start()
         status = await node.ended()
@@ -198,7 +200,7 @@ class Scene:
             self.problems.append(f"node {node.node} ended with status {status} and said {said[-300:]!r}")
 
     async def replace(self, node: FaultNode) -> None:
-        """Another node with a new id takes the place of one that may not come back: learner, voter; the old one out."""
+        """Replace a node that must not rejoin: add a learner with a new ID, promote it, and remove the old node."""
         cluster, traffic = self.cluster, self.traffic
         others = [each.node for each in cluster.others(node.node)]
         cluster.nodes.pop(node.node)
@@ -221,14 +223,14 @@ class Scene:
         await traffic.join(new.node)
 
     async def ask_leader(self, nodes: list[int], name: str, node: int) -> None:
-        """Have the leader do it; again while it cannot yet."""
+        """Send the request ``name`` about ``node`` to the leader of ``nodes``, retrying while it is rejected."""
         until = time.monotonic() + WAIT_S
         error = "no leader"
         while time.monotonic() < until:
             try:
                 leader = await self.cluster.leader(*nodes)
                 if name == "transfer" and leader == node:
-                    return  # the others have given it its share of the groups
+                    return  # the other nodes have already made it the leader while rebalancing
                 client = await connect(self.cluster.nodes[leader].url, options=ONCE)
                 try:
                     await ask(client, name, node=node)
@@ -238,6 +240,6 @@ class Scene:
             except RelayError as refused:
                 error = str(refused)
                 if "is a member" in error or "is not a learner" in error or "is not a member" in error:
-                    return  # it was done by an attempt whose answer was lost
+                    return  # an earlier attempt succeeded, but its response was lost
             await asyncio.sleep(LOOK_S)
         self.problems.append(f"{name} {node}: {error}")

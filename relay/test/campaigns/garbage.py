@@ -41,7 +41,7 @@ from relay.wire.websocket import WebSocketMachine, client_frame
 
 WORKERS: Final = 24
 DATAGRAM_WORKERS: Final = 2
-"""For each transport over datagrams."""
+"""The number of workers for each datagram transport."""
 UNITS_MAX: Final = 40
 SILENT: Final = 500
 DRIPPING: Final = 20
@@ -61,7 +61,7 @@ CONFIG: Final[dict[str, Any]] = {
 
 
 class Garbage:
-    """The campaign; ``figures`` after ``run``."""
+    """Runs the malformed and the well-behaved clients against a node, and records their results."""
 
     def __init__(self, node: NodeProcess, ways: dict[str, Way], seconds: float, seed: int) -> None:
         self.node = node
@@ -76,7 +76,7 @@ class Garbage:
         self.slowest_s = 0.0
 
     async def run(self) -> None:
-        """Everything at once, until the end."""
+        """Run all clients concurrently until the time is up."""
         await asyncio.gather(
             *(self._attacker() for _ in range(WORKERS)),
             *(self._silent() for _ in range(SILENT)),
@@ -86,7 +86,7 @@ class Garbage:
             self._good(),
         )
 
-    # --- the bad ones ---------------------------------------------------------------------------------------------
+    # --- misbehaving clients --------------------------------------------------------------------------------------
 
     async def _attacker(self) -> None:
         while time.monotonic() < self.end:
@@ -101,7 +101,7 @@ class Garbage:
             writer.transport.abort()
 
     async def _speak(self, what: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection's worth of garbage; reads what comes until it is closed or a moment has passed."""
+        """Send malformed input on one connection, and then read briefly or until it closes."""
         if what in ("binary", "json"):
             make = binary_units if what == "binary" else json_units
             writer.write(hello(what == "binary"))
@@ -127,7 +127,7 @@ class Garbage:
             self.tried[name] += 1
             if len(self.samples) < 20_000 and what not in ("wamp", "mqtt"):
                 self.samples.append((what, unit))
-            # Whole, or in two pieces.
+            # Sometimes split the unit into two writes.
             cut = self.rng.randrange(len(unit) + 1) if self.rng.random() < 0.2 else 0
             writer.write(unit[:cut])
             writer.write(unit[cut:])
@@ -137,14 +137,14 @@ class Garbage:
                 pass
 
     async def _datagrams(self, way: Way) -> None:
-        """Over a transport of datagrams."""
+        """Send malformed input over a datagram transport, one connection after another."""
         options = client_options(self.node)
         while time.monotonic() < self.end:
             with suppress(OSError):
                 await attack(way.url(), options, self.rng, self.tried)
 
     async def _silent(self) -> None:
-        """Connects and says nothing: the node closes it."""
+        """Connect and send nothing, until the node closes the connection."""
         while time.monotonic() < self.end:
             with suppress(OSError):
                 reader, writer = await asyncio.open_connection("127.0.0.1", self.node.stream)
@@ -153,7 +153,7 @@ class Garbage:
                 writer.transport.abort()
 
     async def _dripping(self) -> None:
-        """A valid login, a byte a second: too slow for the handshake."""
+        """Send a valid login at one byte per second, which is too slow for the handshake timeout."""
         data = hello(True)
         while time.monotonic() < self.end:
             with suppress(OSError):
@@ -166,7 +166,7 @@ class Garbage:
                 writer.transport.abort()
 
     async def _deaf(self) -> None:
-        """Subscribes to the flood and never reads."""
+        """Subscribe to the busy channel, and never read."""
         while time.monotonic() < self.end:
             with suppress(OSError, asyncio.TimeoutError):
                 reader, writer = await asyncio.open_connection("127.0.0.1", self.node.stream, limit=1024)
@@ -178,11 +178,13 @@ class Garbage:
                         await asyncio.sleep(0.5)
                 writer.transport.abort()
 
-    # --- the good ones --------------------------------------------------------------------------------------------
+    # --- well-behaved clients -------------------------------------------------------------------------------------
 
     async def _good(self) -> None:
-        """A publisher, a subscriber and a provider that must notice nothing of all this; and one of each transport
-        over datagrams beside those who send garbage there."""
+        """Publish, subscribe and call over TCP and WebSocket, and subscribe over each datagram transport.
+
+        None of these clients may be affected by the others.
+        """
         options = client_options(self.node)
         async with AsyncExitStack() as stack:
             one = await stack.enter_async_context(await connect(self.node.tcp, user="good"))
@@ -219,7 +221,11 @@ class Garbage:
 
 
 def reach(samples: list[tuple[str, bytes]]) -> tuple[int, int, list[str]]:
-    """Feed the inputs to the parsers here: (branches reached, branches there are, exceptions other than RelayError)."""
+    """Run the inputs through the parsers in this process, and measure branch coverage.
+
+    Returns:
+        The number of branches reached, the total number, and the exceptions other than ``RelayError``.
+    """
     import relay.wire
 
     folder = relay.wire.__path__[0]
@@ -244,7 +250,7 @@ def reach(samples: list[tuple[str, bytes]]) -> tuple[int, int, list[str]]:
 
 
 def _parse(what: str, unit: bytes, rng: random.Random) -> None:
-    """What the node does with the input until it is a message, and with the message's parts."""
+    """Decode an input as the node would, and validate the name and body of each resulting message."""
     if what == "http":
         frame = client_frame(rng.choice((0, 1, 2, 8, 9, 10)), unit[:200], rng.randbytes(4))
         machine = WebSocketMachine(True, 65_536)
@@ -267,7 +273,7 @@ def _parse(what: str, unit: bytes, rng: random.Random) -> None:
 async def campaign(
     node: NodeProcess, ways: dict[str, Way], seconds: float, seed: int
 ) -> dict[str, Any]:
-    """Run it all; the figures."""
+    """Warm up the node, run the campaign, and return the results."""
     warm = Garbage(node, ways, min(5.0, seconds / 4), seed + 1)
     await warm.run()
     rss_before = node.rss()
@@ -310,7 +316,6 @@ async def campaign(
 
 
 def main() -> int:
-    """The command."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--seed", type=int, default=1)

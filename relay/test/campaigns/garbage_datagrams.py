@@ -29,7 +29,7 @@ KEPT_MAX: Final = 50
 
 
 class _Line:
-    """In the place of the client's line: speaks frames that are wrong."""
+    """Replaces the client's protocol adapter, so that malformed frames can be written straight to the transport."""
 
     def __init__(self) -> None:
         self.transport: Any = None
@@ -38,32 +38,32 @@ class _Line:
         self.ready = True
 
     def opened(self, transport: Any, reached: bool = True) -> None:
-        """The server has answered, or there is nothing to wait for."""
+        """Store the transport, which is now ready for writing."""
         self.transport = transport
         if not self.open.done():
             self.open.set_result(None)
 
     def reached(self) -> None:
-        """It has."""
+        """Ignore the notification that the server has responded."""
 
     def received(self, data: bytes) -> None:
-        """Whatever."""
+        """Discard incoming data."""
 
     def apart(self, message: bytes) -> None:
-        """Whatever came on a stream of its own."""
+        """Discard an out-of-band message."""
 
     def writable(self, yes: bool) -> None:
-        """It is all the same."""
+        """Ignore flow control."""
 
     def lost(self, reason: str) -> None:
-        """The server closed it, as it should."""
+        """Record that the connection has closed, which is expected after malformed input."""
         self.over = True
         if not self.open.done():
             self.open.cancel()
 
 
 class _Attack(asyncio.DatagramProtocol):
-    """One socket, and the client's connection on it."""
+    """Connects a client connection to its socket, and corrupts outgoing datagrams while ``injuring`` is set."""
 
     def __init__(self, make: Any, rng: random.Random, tried: Counter[str], name: str) -> None:
         self._make = make
@@ -76,13 +76,13 @@ class _Attack(asyncio.DatagramProtocol):
         self.connection: Any = None
 
     def connection_made(self, transport: Any) -> None:
-        """Begin."""
+        """Create and start the client connection."""
         self.transport = transport
         self.connection = self._make(self._send, transport.close)
         self.connection.start()
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        """One came."""
+        """Pass a datagram to the client connection."""
         self.connection.datagram(data)
 
     def _send(self, datagrams: Sequence[bytes]) -> None:
@@ -101,14 +101,14 @@ class _Attack(asyncio.DatagramProtocol):
             elif what == 2 and self._kept:
                 self.transport.sendto(rng.choice(self._kept))
             else:
-                # The head as it was, which names the connection, and anything behind it.
+                # Keep the start of the datagram, which identifies the connection, and append random bytes.
                 self.transport.sendto(datagram[: rng.randrange(len(datagram) + 1)] + rng.randbytes(rng.randrange(40)))
             if len(self._kept) < KEPT_MAX:
                 self._kept.append(datagram)
 
 
 async def attack(url: str, options: ClientOptions, rng: random.Random, tried: Counter[str]) -> None:
-    """One connection's worth."""
+    """Open one connection, log in, and send malformed frames and datagrams."""
     loop = asyncio.get_running_loop()
     address = parse(url)
     line = _Line()
@@ -128,7 +128,7 @@ async def attack(url: str, options: ClientOptions, rng: random.Random, tried: Co
         for unit in binary_units(rng, rng.randint(1, UNITS)):
             if line.over:
                 break
-            # Over UDP a frame is a datagram: the length before it is the client's own business.
+            # Over UDP, a frame is a datagram. Only the client reads the length prefix, so it must be correct.
             length = len(unit) - 4
             framed = unit if address.scheme != "udp" else max(length, 0).to_bytes(4) + unit[4:]
             tried[f"after login: {name}"] += 1

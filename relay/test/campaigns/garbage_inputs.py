@@ -15,7 +15,7 @@ from relay.wire.message import Message
 from relay.wire.text import encode_json
 
 LENGTHS: Final = (0, 1, 11, 12, 0x7FFFFFFF, 0xFFFFFFFF, 0x0010_0001)
-"""Values that a length field must survive: none, too little, the smallest, the largest, -1, one over the limit."""
+"""Boundary values for a length field: zero, too short, the minimum, the maximum, -1, and one over the size limit."""
 
 SEEDS: Final = (
     Message(kinds.PUBLISH, "g.room", b"hello", kinds.TEXT, 0, 7),
@@ -39,7 +39,7 @@ SEEDS: Final = (
 
 
 def mutated(data: bytes, rng: random.Random) -> bytes:
-    """``data`` with one to four small injuries."""
+    """Return ``data`` with one to four small random changes."""
     out = bytearray(data)
     for _ in range(rng.randint(1, 4)):
         at = rng.randrange(len(out) + 1)
@@ -65,7 +65,7 @@ def mutated(data: bytes, rng: random.Random) -> bytes:
 
 
 def random_frame(rng: random.Random) -> Message:
-    """A well-formed frame that makes little sense."""
+    """Return a well-formed frame with random contents."""
     seed = rng.choice(SEEDS)
     fields = None if seed.fields is None else dict(seed.fields)
     name = rng.choice((seed.name, "", "a" * 255, "é\u0007", "$x"))
@@ -77,13 +77,13 @@ def random_frame(rng: random.Random) -> Message:
 
 
 def hello(binary: bool) -> bytes:
-    """A valid login, framed for a stream."""
+    """Return a valid login, framed for a stream."""
     message = write(kinds.HELLO, {"user": "garbage", "features": ["resume"], "heartbeat_ms": 60000})
     return kinds.PREFACE + encode_stream(message) if binary else encode_json(message) + b"\n"
 
 
 def binary_units(rng: random.Random, count: int) -> list[bytes]:
-    """Frames for a binary stream after a login: whole, mutated inside their length, or mutated with it."""
+    """Return frames for a binary stream: intact, mutated with a correct length, or mutated including the length."""
     units = []
     for _ in range(count):
         message = random_frame(rng) if rng.random() < 0.3 else rng.choice(SEEDS)
@@ -100,7 +100,7 @@ def binary_units(rng: random.Random, count: int) -> list[bytes]:
 
 
 def json_units(rng: random.Random, count: int) -> list[bytes]:
-    """Lines for a JSON stream after a login: mutated text, or JSON with wrong types."""
+    """Return lines for a JSON stream: mutated text, or valid JSON with values of the wrong type."""
     units = []
     for _ in range(count):
         text = encode_json(rng.choice(SEEDS))
@@ -116,7 +116,7 @@ def json_units(rng: random.Random, count: int) -> list[bytes]:
 
 
 def from_nowhere(rng: random.Random) -> bytes:
-    """Bytes of a stranger: noise, a preface and noise, half a login, other protocols' beginnings, bad lengths."""
+    """Return input from a client that has not logged in: noise, a partial login, another protocol or a bad length."""
     choices: tuple[Callable[[], bytes], ...] = (
         lambda: rng.randbytes(rng.randrange(1, 2000)),
         lambda: kinds.PREFACE + rng.randbytes(rng.randrange(1, 2000)),
@@ -134,7 +134,7 @@ def from_nowhere(rng: random.Random) -> bytes:
 
 
 def http_head(rng: random.Random) -> bytes:
-    """An HTTP request that is wrong, or an upgrade that is."""
+    """Return a malformed HTTP request or WebSocket upgrade."""
     good = (
         b"GET /ws HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
         b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n"

@@ -22,7 +22,7 @@ LAG_EVERY_S: Final = 0.05
 
 
 class Helper:
-    """One process of ``python -m module``, with a JSON object as its task."""
+    """A child process that runs ``python -m module``, with ``task`` as a JSON argument."""
 
     def __init__(self, module: str, task: Any) -> None:
         text = msgspec.json.encode(task).decode()
@@ -32,7 +32,7 @@ class Helper:
         )
 
     def hear(self) -> Any:
-        """The next thing that it says. Raises ``RuntimeError`` when it has ended."""
+        """Return the child's next message. Raises ``RuntimeError`` if it has exited."""
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
@@ -40,45 +40,45 @@ class Helper:
         return json.loads(line)
 
     def order(self, what: Any) -> None:
-        """Tell it something."""
+        """Send a command to the child."""
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(what) + "\n")
         self._process.stdin.flush()
 
     def end(self) -> Any:
-        """No more orders; the last thing that it says."""
+        """Close the child's input, wait for it to exit, and return its final message."""
         self.finish()
         found = self.hear()
         self._process.wait()
         return found
 
     def finish(self) -> None:
-        """No more orders."""
+        """Close the child's input, to signal that there are no more commands."""
         assert self._process.stdin is not None
         self._process.stdin.close()
 
     def kill(self) -> None:
-        """In case that it still runs."""
+        """Kill the child if it is still running."""
         if self._process.poll() is None:
             self._process.kill()
             self._process.wait()
 
 
-# --- in the process ---------------------------------------------------------------------------------------------------
+# --- in the child process ---------------------------------------------------------------------------------------------
 
 
 def task(kind: type[T]) -> T:
-    """What this process was started for."""
+    """Decode this process's task from its command line."""
     return msgspec.json.decode(sys.argv[1], type=kind)
 
 
 def say(what: Any) -> None:
-    """Tell the campaign."""
+    """Send a message to the parent."""
     print(json.dumps(what), flush=True)
 
 
 def on_order(told: Callable[[Any], object]) -> None:
-    """Call ``told(order)`` for each from now on, at their end ``told(None)``."""
+    """Call ``told(command)`` for each command from the parent, and ``told(None)`` at the end of the input."""
     loop = asyncio.get_running_loop()
 
     def read() -> None:
@@ -91,7 +91,7 @@ def on_order(told: Callable[[Any], object]) -> None:
 
 
 def run(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Run it to its end."""
+    """Run a coroutine to completion, on uvloop if it is installed."""
     try:
         from uvloop import new_event_loop
     except ImportError:
@@ -101,7 +101,7 @@ def run(coroutine: Coroutine[Any, Any, None]) -> None:
 
 
 class Lag:
-    """How late the loop of this process was at most, in seconds."""
+    """Measures the maximum scheduling delay of this process's event loop, in ``most_s``."""
 
     def __init__(self) -> None:
         self.most_s = 0.0

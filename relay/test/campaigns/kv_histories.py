@@ -35,7 +35,10 @@ STEP_S = 0.01
 
 
 def register(state: str, operation: Operation) -> str | None:
-    """One register: '' while there is no key. An operation whose end is unknown has no result."""
+    """Apply an operation to the model of a register, and return the new state, or None if its result is impossible.
+
+    The state is "" while the key does not exist. An operation with an unknown outcome has no result to check.
+    """
     known = operation.returned is not None
     if operation.action == "read":
         return state if state == operation.result else None
@@ -48,7 +51,7 @@ def register(state: str, operation: Operation) -> str | None:
 
 
 class Run:
-    """One seed: ``operations`` is the history, ``outcomes`` counts how they ended."""
+    """The run for one seed. ``operations`` is its history, and ``outcomes`` counts results and faults."""
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
@@ -63,7 +66,7 @@ class Run:
         self.dead: list[int] = []
 
     def use(self, node: int) -> None:
-        """Stand on the group of a node that has just started."""
+        """Create the key-value client of a node that has just started."""
         member = self.cluster[node]
         machine: Any = member.machines[1]
         clock = self.cluster.clock_of(member)
@@ -71,7 +74,7 @@ class Run:
         LeaseClock(machine, self.keys[node], clock, Limits())
 
     def go(self) -> None:
-        """All of it."""
+        """Run the workers under faults, then repair the cluster and let it settle."""
         self.cluster.elect()
         for number in range(STEPS):
             self.faults(number)
@@ -83,7 +86,7 @@ class Run:
         self.cluster.run(12)
 
     def faults(self, number: int) -> None:
-        """Something breaks, or is mended."""
+        """Randomly inject or repair a fault."""
         match self.dice.randrange(60):
             case 0 if not self.dead:
                 leader = self.cluster.leader()
@@ -103,7 +106,7 @@ class Run:
                 self.cluster.delay_s = lambda lane, frame: group_cluster.STEP_S
 
     def kill(self, node: int) -> None:
-        """A process ends; who waited there never hears."""
+        """Kill a node. Its pending operations never get a result."""
         self.outcomes["kills"] += 1
         self.cluster.kill(node)
         self.dead.append(node)
@@ -112,20 +115,20 @@ class Run:
                 del self.busy[worker]
 
     def restart(self) -> None:
-        """It comes back."""
+        """Restart the node that was killed."""
         node = self.dead.pop()
         self.cluster.restart(node)
         self.use(node)
 
     def mend(self) -> None:
-        """All is well again."""
+        """Restart any killed node, and restore all links."""
         if self.dead:
             self.restart()
         for pair in list(self.cluster.cuts):
             self.cluster.mend(*pair)
 
     def begin(self, worker: int) -> None:
-        """A worker asks something of some node."""
+        """Start a random operation for ``worker`` on a random node."""
         node = self.dice.choice([each for each in (1, 2, 3) if each not in self.dead])
         keys = self.keys[node]
         called = self.moment = self.moment + 1
@@ -150,13 +153,13 @@ class Run:
         waiting.addBoth(self.end, worker, node, place)
 
     async def read(self, keys: KeyValueClient) -> str:
-        """What is there, linearizably."""
+        """Read the register linearizably."""
         await keys.barrier()
         pair = keys.state.keys.get(KEY)
         return "" if pair is None else pair.value.decode()
 
     def end(self, outcome: Any, worker: int, node: int, place: int) -> None:
-        """An operation has ended."""
+        """Record the outcome of an operation."""
         self.busy.pop(worker, None)
         operation = self.operations[place]
         self.moment += 1
@@ -173,7 +176,7 @@ class Run:
         self.operations[place] = Operation(operation.action, operation.argument, result, operation.called, self.moment)
 
     def history(self) -> list[Operation]:
-        """What happened, or may have: without reads that have no result."""
+        """Return the operations that took effect or may have, except for reads without a result."""
         return [
             each
             for each in self.operations
@@ -182,7 +185,7 @@ class Run:
 
 
 def campaign(first: int, last: int) -> dict[str, Any]:
-    """The figures of all seeds from ``first`` to ``last``."""
+    """Run the seeds from ``first`` to ``last`` inclusive, and return the totals."""
     sums: dict[str, Any] = {"seeds": last - first + 1}
     broken: list[int] = []
     with patch.object(group_cluster, "ListMachine", KeyValueMachine):
@@ -199,7 +202,6 @@ def campaign(first: int, last: int) -> dict[str, Any]:
 
 
 def main(arguments: list[str]) -> int:
-    """The command; its exit status."""
     parser = argparse.ArgumentParser(prog="python -m relay.test.campaigns.kv_histories", description=__doc__)
     parser.add_argument("--seeds", default="1-100")
     parser.add_argument("--json", action="store_true")

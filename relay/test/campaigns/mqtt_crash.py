@@ -29,7 +29,7 @@ CONFIG: Final[dict[str, Any]] = {"log": {"level": "warn"}}
 
 
 async def campaign(node: NodeProcess, rounds: int, rng: random.Random) -> dict[str, Any]:
-    """Numbers until the node has been killed so often; what came of it."""
+    """Publish numbers while killing the node ``rounds`` times, and return the results."""
     dial = partial(asyncio.open_connection, "127.0.0.1", node.stream)
     receiver, sender = Device("receiver", dial, "crash/#"), Device("sender", dial)
     running = [asyncio.create_task(receiver.run())]
@@ -54,7 +54,7 @@ async def campaign(node: NodeProcess, rounds: int, rng: random.Random) -> dict[s
         await asyncio.to_thread(node.process.wait)
         await asyncio.to_thread(node.start)
     deadline = time.monotonic() + END_S
-    while time.monotonic() < deadline and (  # noqa: ASYNC110 - two devices, and no hurry
+    while time.monotonic() < deadline and (  # noqa: ASYNC110 - polling two devices is simple and fast enough
         sender.out or len({number for number, _ in receiver.got}) < sent
     ):
         await asyncio.sleep(0.05)
@@ -74,7 +74,6 @@ async def campaign(node: NodeProcess, rounds: int, rng: random.Random) -> dict[s
 
 
 def main() -> int:
-    """The command."""
     parser = argparse.ArgumentParser(prog="python -m relay.test.campaigns.mqtt_crash")
     parser.add_argument("--rounds", type=int, default=50)
     parser.add_argument("--seed", type=int, default=1)

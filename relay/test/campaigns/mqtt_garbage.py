@@ -13,7 +13,7 @@ LEVELS: Final = (V3, V5)
 
 
 def seeds(level: int) -> tuple[bytes, ...]:
-    """Of each kind one or more."""
+    """Return at least one valid packet of each type that a client sends."""
     none = b"\0" if level == V5 else b""
     given = {
         codec.PAYLOAD_FORMAT: 1, codec.EXPIRY: 5, codec.CONTENT_TYPE: "x", codec.RESPONSE_TOPIC: "r",
@@ -33,12 +33,12 @@ def seeds(level: int) -> tuple[bytes, ...]:
 
 
 def login(level: int, client: str) -> bytes:
-    """CONNECT."""
+    """Return a CONNECT packet for a persistent session with a will."""
     return connect(client, level, clean=False, will=("g/will", b"gone", 1, False))
 
 
 def units(level: int, rng: random.Random, count: int) -> list[bytes]:
-    """Packets, mostly broken; of some only what is behind the length."""
+    """Return ``count`` packets, most of them mutated. Some of those keep a valid fixed header."""
     found = []
     for _ in range(count):
         data = rng.choice(seeds(level))

@@ -41,15 +41,23 @@ RELAYED: Final = {
     *(frozenset(("blocked", kind)) for kind in KINDS), frozenset(("sym",)), frozenset(("sym", "symseq")),
 }  # fmt: skip
 BIRTHDAYS: Final = {frozenset(("sym", "port")), frozenset(("sym", "portnodrop"))}
-"""One misses once in 470 attempts (``relay.nat.ice.hole_punch``). ``portnodrop`` also misses when, before the hit, it
-probes the one port from which it was dialled: once in 385. So a pair misses twice once in 45 000 times at worst, and a
-round of the matrix, with one of each, once in 37 000."""
+"""The pairs that need the birthday method.
+
+An attempt misses once in 470 (``relay.nat.ice.hole_punch``). ``portnodrop`` also misses if, before the hit, it probes
+the very port from which it was dialled, which happens once in 385. So a pair misses twice in at most 1 of 45,000 runs,
+and a round of the matrix, which has one pair of each kind, in 1 of 37,000.
+"""
 PREDICTIONS: Final = {frozenset(("symseq", kind)) for kind in ("port", "portnodrop", "symseq")}
 
 
 @attrs.frozen
 class Outcome:
-    """Of one pair. ``method``: what opened the path, or ``node``. ``misses``: birthdays that did not hit."""
+    """The result for one pair of NAT types.
+
+    Attributes:
+        method: The method that opened the direct path, or ``node`` if the traffic stayed relayed.
+        misses: The number of failed birthday attempts.
+    """
 
     caller: str
     callee: str
@@ -60,13 +68,13 @@ class Outcome:
 
     @property
     def fault(self) -> str:
-        """What is not as it should be, apart from the time; '' if all is."""
+        """A description of what is wrong with the result, apart from its timing, or ""."""
         pair = frozenset((self.caller, self.callee))
         wanted = {"node"} if pair in RELAYED else {"birthday"} if pair in BIRTHDAYS else {"dial"}
         if pair in PREDICTIONS:
-            wanted = {"predict", "birthday"}  # the second when a stalled machine has spoilt the first
+            wanted = {"predict", "birthday"}  # birthday is the fallback if a stalled host spoils the prediction
         elif wanted == {"dial"} and not pair.isdisjoint(("sym", "symseq")):
-            wanted |= {"predict", "birthday"}  # planned, as the survey does not tell that the other NAT lets it in
+            wanted |= {"predict", "birthday"}  # planned, because the survey cannot show that dialling would work
         if self.method not in wanted:
             return f"{self.caller} to {self.callee}: {self.method}, not {' or '.join(sorted(wanted))}"
         if self.misses > 1:
@@ -75,7 +83,7 @@ class Outcome:
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
-    """Wait for it. Raises ``TimeoutError``."""
+    """Wait until ``condition`` holds. Raises ``TimeoutError``."""
     deadline = time.monotonic() + WAIT_S
     while not condition():
         if time.monotonic() > deadline:
@@ -84,7 +92,7 @@ async def until(condition: Callable[[], object], what: str) -> None:
 
 
 def take(direct: Direct) -> None:
-    """A callee counts what comes, as long as it comes in order."""
+    """Set up a callee to count the messages that arrive in order, and to report the count."""
     got = [0]
 
     def count(event: Event) -> None:
@@ -95,7 +103,7 @@ def take(direct: Direct) -> None:
 
 
 async def talk(client: Client, caller: str, callee: str) -> Outcome:
-    """Call, and send all the time, until the path stands or an attempt that cannot succeed is over."""
+    """Send messages to a callee until a direct path opens or, for a relayed pair, the first attempt has ended."""
     began, sent = time.monotonic(), 0
     relayed = frozenset((caller, callee)) in RELAYED
     async with await client.direct(f"callee-{callee}") as direct:
@@ -115,11 +123,11 @@ async def talk(client: Client, caller: str, callee: str) -> Outcome:
 
 
 class Matrix:
-    """The lab with its node, and a client in each of fourteen homes. ``stack`` ends it all."""
+    """The NAT lab with its node, and a client in each of 14 home networks. Closing ``stack`` tears it down."""
 
     def __init__(self, stack: ExitStack) -> None:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 4096)), hard))  # birthdays side by side
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 4096)), hard))  # for concurrent birthdays
         self.lab = lab = Lab()
         stack.callback(lab.close)
         self._numbers = {(role, kind): 2 + 7 * side + at for side, role in enumerate(("caller", "callee"))
@@ -142,8 +150,10 @@ class Matrix:
         return client
 
     def run(self, shifts: Iterable[int]) -> list[Outcome]:
-        """For each shift, each kind calls the one that is so much further on: 0 to 3 are all 28 pairs, and 4 to 6 the
-        other order of those that have one."""
+        """For each shift, have every NAT type call the one that is that many places after it in ``KINDS``.
+
+        Shifts 0 to 3 cover all 28 unordered pairs, and 4 to 6 cover the opposite direction.
+        """
         outcomes: list[Outcome] = []
         for shift in shifts:
             calls = []
@@ -154,7 +164,7 @@ class Matrix:
         return outcomes
 
     def neighbours(self, kind: str) -> str:
-        """What opens a path between two clients in one home."""
+        """Return the method that opens a path between two clients behind the same NAT."""
         host, client = self._homes["caller", kind]
 
         async def call() -> str:
@@ -165,12 +175,14 @@ class Matrix:
         return host.run(call())
 
     def at(self, kind: str, argv: Sequence[str]) -> list[str]:
-        """The command line that runs ``argv`` in a caller's home."""
+        """Return a command line that runs ``argv`` in the home network of the caller of this kind."""
         return self.lab.at_home(self._numbers["caller", kind], argv)
 
     def networks(self, wanted: dict[str, Callable[[NatReport], bool]]) -> dict[str, NatReport]:
-        """What the callers of these kinds find out about their networks, as soon as it is as ``wanted``: a machine that
-        stalls looks like a network that drops."""
+        """Return the NAT report of the caller of each kind, retrying until it satisfies ``wanted``.
+
+        The retries are needed because a stalled host looks like a network that drops packets.
+        """
 
         async def examine(client: Client, good: Callable[[NatReport], bool]) -> NatReport:
             deadline = time.monotonic() + WAIT_S
@@ -183,7 +195,11 @@ class Matrix:
         return {kind: each.result() for kind, each in begun.items()}
 
     def cut(self) -> tuple[float, int]:
-        """A direct path dies under messages and comes back. Seconds until it was given up; messages in order."""
+        """Cut and restore a direct path during a transfer.
+
+        Returns:
+            The seconds until the traffic fell back to the node, and the number of messages that arrived in order.
+        """
         host, client = self._homes["caller", "port"]
         return host.run(self._cut(client, self._numbers["caller", "port"]))
 
@@ -215,12 +231,12 @@ class Matrix:
 
 
 def p95(values: Sequence[float]) -> float:
-    """By the nearest rank."""
+    """Return the 95th percentile, by the nearest-rank method."""
     return sorted(values)[math.ceil(0.95 * len(values)) - 1] if values else 0.0
 
 
 def table(outcomes: Sequence[Outcome]) -> str:
-    """Callers down, callees across: the commonest method, and the median of the seconds."""
+    """Format the most common method and the median seconds, with callers as rows and callees as columns."""
     rows = [["caller \\ callee", *KINDS]]
     for caller in KINDS:
         rows.append([caller])
@@ -233,7 +249,7 @@ def table(outcomes: Sequence[Outcome]) -> str:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run, print, and say whether all bounds hold."""
+    """Run the matrix, print the results, and return 1 if a target is missed."""
     parser = argparse.ArgumentParser(prog="python -m relay.test.campaigns.nat_matrix", description=__doc__)
     parser.add_argument("--rounds", type=int, default=3, help="of all 49 ordered pairs; one takes about 30 s")
     rounds = max(1, parser.parse_args(arguments).rounds)

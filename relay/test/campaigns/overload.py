@@ -24,13 +24,13 @@ from relay.test.support.servers.node_process import NodeProcess, run_campaign
 
 NORMAL_AFTER_S: Final = 10
 NORMAL_S: Final = 0.5
-"""An answer that takes no longer is normal, whatever it was before."""
+"""A latency up to this always counts as normal, however low it was before the overload."""
 LAG_S_MAX: Final = 1.0
-"""Of the clients: with more the machine was too slow for them, and the figures say nothing of the node."""
+"""The clients' maximum scheduling delay. Above it, the host is too slow and the results say nothing about the node."""
 MEASURE_S: Final = 4.0
 UNLIMITED: Final = 100_000.0
 UNDER_WAY: Final = 4
-"""Questions over each transport that keep the node busy, while none of them waits for long."""
+"""Calls in flight per transport while measuring capacity: enough to keep the node busy, without long queues."""
 BEFORE_S: Final = 5.0
 AFTER_S: Final = 20.0
 CONFIG: Final[dict[str, Any]] = {
@@ -54,21 +54,21 @@ def _clients(node: NodeProcess, way: Way, number: int, sessions: int, outstandin
 def campaign(
     node: NodeProcess, ways: Sequence[Way], sessions: int, outstanding: int, seconds: float, pace: float = 1.0
 ) -> dict[str, Any]:
-    """Load a node that has started; ``pace`` makes everything but the overload shorter."""
+    """Overload a running node, and return the results. ``pace`` scales every phase except the overload."""
     processes = [_clients(node, way, at, max(2, sessions // len(ways)), outstanding) for at, way in enumerate(ways)]
     try:
         for process in processes:
             process.hear()
 
         def ask(rate: float, lasting_s: float, in_flight: int = sessions * outstanding) -> float:
-            """That many questions a second over all transports, for a time; how many were answered a second."""
+            """Send ``rate`` calls per second in total for ``lasting_s``, and return the replies per second."""
             order = rate / len(processes), in_flight
             done, began = answered(order), time.monotonic()
             time.sleep(lasting_s)
             return (answered(order) - done) / (time.monotonic() - began)
 
         def answered(order: tuple[float, int]) -> int:
-            """Order it of all; how many questions they had answers for by then."""
+            """Send a command to every client process, and return their total number of replies so far."""
             for process in processes:
                 process.order(order)
             return sum(process.hear() for process in processes)
@@ -79,7 +79,7 @@ def campaign(
         before = time.monotonic()
         over = ask(1.5 * most, seconds)
         after = time.monotonic()
-        # Some of what it can do may have gone to other programs meanwhile.
+        # Other programs may have taken some of the node's capacity since it was measured.
         ask(0.5 * min(most, over), AFTER_S * pace)
         for process in processes:
             process.finish()
@@ -104,7 +104,7 @@ def campaign(
 
 
 def _normal_after(rows: Sequence[dict[str, Any]], before: float, after: float) -> float | None:
-    """How long after the load was less the last unusually slow answer came; None: there were no answers."""
+    """Return the seconds from the end of the overload to the last unusually slow reply, or None without replies."""
     usual = max((row["longest_s"] for row in rows if before - BEFORE_S + 2 <= row["at"] < before - 1), default=0.0)
     late = [row["at"] + 1 - after for row in rows if row["at"] > after and row["longest_s"] > max(2 * usual, NORMAL_S)]
     if not any(row["at"] > after for row in rows):
@@ -113,7 +113,6 @@ def _normal_after(rows: Sequence[dict[str, Any]], before: float, after: float) -
 
 
 def main() -> int:
-    """The command."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=60, help="of the overload")
     parser.add_argument("--sessions", type=int, default=280)

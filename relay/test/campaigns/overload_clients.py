@@ -23,11 +23,11 @@ from relay.test.campaigns.transports import KCP
 STEP_S: Final = 0.01
 SETTLE_S: Final = 30.0
 ASKED_AT_ONCE: Final = 100
-"""A list of so many fits into a datagram."""
+"""The number of calls to verify per request, so that the list fits into a datagram."""
 
 
 class Asked(msgspec.Struct, frozen=True):
-    """What one process is to do. ``first``: the number of its first question, no other has any near it."""
+    """The task of one client process. ``first`` starts a range of call numbers that no other process uses."""
 
     url: str
     sessions: int
@@ -37,7 +37,7 @@ class Asked(msgspec.Struct, frozen=True):
 
 
 class Second(msgspec.Struct):
-    """What was answered in one second: how many, and how long the slowest and the median took."""
+    """The number of replies in one second, and their median and maximum latency."""
 
     at: int
     answered: int
@@ -46,7 +46,7 @@ class Second(msgspec.Struct):
 
 
 class Session:
-    """One client: questions under way, and what came from the session before it."""
+    """One client, with its number of calls in flight and of publications sent and received."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -57,7 +57,7 @@ class Session:
 
 
 class Clients:
-    """All of one process."""
+    """The clients of one process."""
 
     def __init__(self, asked: Asked) -> None:
         self.asked = asked
@@ -67,18 +67,18 @@ class Clients:
         self.questions = asked.first
         self.answered: list[int] = []
         self.refused: list[int] = []
-        """Questions that were certainly not carried out, as the error says."""
+        """The calls that failed with the outcome ``not_done``."""
         self.errors: Counter[str] = Counter()
         self.wrong: list[str] = []
         self.took: dict[int, list[float]] = {}
         self.held = 0
         self.lost: Counter[str] = Counter()
-        """Connections, by the reason."""
+        """The number of lost connections, by reason."""
         self.resumed = 0
         self.tasks: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
-        """Connect, ask as often as is ordered, look at what came of it."""
+        """Connect, call at the commanded rate, check the results, and report them."""
         lag = Lag()
         options = ClientOptions(kcp=KCP, tls=TlsFiles(ca=self.asked.certificate), request_timeout_s=60)
         for session in self.sessions:
@@ -122,7 +122,7 @@ class Clients:
         return event
 
     async def _ask(self, over: asyncio.Event) -> None:
-        """Questions in turn by all sessions that have room for one more."""
+        """Send calls from each session in turn, skipping sessions that have too many in flight."""
         due = time.monotonic()
         turn = 0
         while not over.is_set():
@@ -167,7 +167,7 @@ class Clients:
             session.in_flight -= 1
 
     async def _settle(self) -> None:
-        """Until everything is answered and has arrived."""
+        """Wait until every call is answered and every publication has arrived, or report a problem."""
         until = time.monotonic() + SETTLE_S
         while (self.tasks or self._missing()) and time.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(STEP_S)
@@ -183,7 +183,7 @@ class Clients:
         )
 
     async def _compare(self) -> None:
-        """What was answered was done once, what was refused not at all."""
+        """Check that each answered call ran once, and that no rejected call ran."""
         client = self.sessions[0].client
         assert client is not None
         for questions, times in ((self.answered, 1), (self.refused, 0)):

@@ -14,13 +14,13 @@ COST_S = float(os.environ.get("OVERLOAD_COST_S", "0.001"))
 
 
 class Work:
-    """``work.do`` and ``work.times``."""
+    """Provides the procedures ``work.do`` and ``work.times``."""
 
     def __init__(self) -> None:
         self._done: Counter[int] = Counter()
 
     def do(self, question: int) -> int:
-        """Be busy, then answer the next number."""
+        """Use ``COST_S`` of CPU time, and return ``question + 1``."""
         self._done[question] += 1
         end = time.thread_time() + COST_S
         while time.thread_time() < end:
@@ -28,16 +28,16 @@ class Work:
         return question + 1
 
     def times(self, first: int, after: list[int]) -> list[int]:
-        """How often questions were asked: ``first`` and how much larger each is."""
+        """Return how often each call ran. The calls' numbers are given as offsets ``after`` from ``first``."""
         return [self._done[first + each] for each in after]
 
 
 @implementer(IRelayPlugin)
 class Plugin:
-    """As ``handlers.plugins`` names it."""
+    """The plugin that the campaign lists in ``handlers.plugins``."""
 
     name = "overload"
 
     def routes(self) -> list[object]:
-        """The procedures."""
+        """Return the objects that provide the procedures."""
         return [Work()]

@@ -22,16 +22,16 @@ from relay.test.support.servers.node_process import report
 
 BATCH = 64
 REAL = 100
-"""First datagrams of real clients; they are used again and again, from other addresses."""
+"""The number of genuine Initial packets, which are replayed from many addresses."""
 
 
 def resident() -> int:
-    """Bytes of memory of this process."""
+    """Return this process's resident memory in bytes."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def initials(world: World) -> list[bytes]:
-    """What clients send first."""
+    """Return the first datagram of each of ``REAL`` clients."""
     found = []
     for _ in range(REAL):
         client = Client(world)
@@ -42,7 +42,7 @@ def initials(world: World) -> list[bytes]:
 
 
 def datagrams(rng: random.Random, real: list[bytes]) -> Iterator[bytes]:
-    """Without end."""
+    """Yield an endless mix of noise, intact and corrupted Initial packets, and unknown QUIC versions."""
     while True:
         yield bytes((0x40 | rng.randrange(64),)) + rng.randbytes(rng.randrange(200))
         yield bytes((0xC0 | rng.randrange(64),)) + b"\0\0\0\1\x08" + rng.randbytes(1200)
@@ -54,7 +54,7 @@ def datagrams(rng: random.Random, real: list[bytes]) -> Iterator[bytes]:
 
 
 def campaign(count: int, retry: str, seed: int = 1) -> dict[str, Any]:
-    """The figures."""
+    """Deliver ``count`` spoofed datagrams to a simulated port, and return the results."""
     rng = random.Random(seed)
     world = World(retry=retry)
     source = datagrams(rng, initials(world))
@@ -73,7 +73,7 @@ def campaign(count: int, retry: str, seed: int = 1) -> dict[str, Any]:
         for datagram, place in world.wire.take():
             back[place] = back.get(place, 0) + len(datagram)
         went += sum(back.values())
-        # What is sent again later goes to addresses of earlier batches.
+        # Retransmissions go to addresses of earlier batches, so they count only towards the total.
         worst = max([worst, *(size / sizes[place] for place, size in back.items() if place in sizes)])
         most = max(most, len(world.port.transports))
         before = before or resident()
@@ -86,7 +86,6 @@ def campaign(count: int, retry: str, seed: int = 1) -> dict[str, Any]:
 
 
 def main() -> int:
-    """The command."""
     parser = argparse.ArgumentParser(prog="python -m relay.test.campaigns.quic_spoofed")
     parser.add_argument("--datagrams", type=int, default=1_000_000)
     parser.add_argument("--retry", choices=("load", "always", "never"), default="load")

@@ -31,12 +31,12 @@ CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def free_ports(count: int) -> list[int]:
-    """So many, each as ``free_port`` gives it."""
+    """Return ``count`` free ports."""
     return [free_port() for _ in range(count)]
 
 
 class NodeProcess:
-    """One node; ``ask`` sends a command and waits for its answer."""
+    """A Raft node in a child process, controlled by commands on its standard input."""
 
     def __init__(self, directory: Path, node: int, config: dict[str, Any]) -> None:
         self.node = node
@@ -72,7 +72,7 @@ class NodeProcess:
         stdin.flush()
 
     def read(self, seconds: float = ANSWER_S) -> Any:
-        """The next answer. Raises EOFError when the process ended, TimeoutError."""
+        """Return the next response. Raises ``EOFError`` if the process has exited, or ``TimeoutError``."""
         assert self.process is not None
         stdout = cast(BinaryIO, self.process.stdout)
         until = time.monotonic() + seconds
@@ -93,16 +93,16 @@ class NodeProcess:
         return self.read(seconds)
 
     def cpu_s(self) -> float:
-        """Processor time so far."""
+        """Return the CPU time that the process has used."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / CLOCK_TICKS
 
     def rss_bytes(self) -> int:
-        """Resident memory."""
+        """Return the process's resident memory."""
         return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
     def end(self, number: int = signal.SIGKILL) -> int:
-        """End the process and wait for it; its status."""
+        """Send signal ``number`` to the process, wait for it, and return its exit status."""
         process, self.process = self.process, None
         if process is None:
             return 0
@@ -115,7 +115,7 @@ class NodeProcess:
 
 
 class Processes:
-    """``count`` founding voters. ``close`` ends what runs and removes what they kept."""
+    """A cluster of ``count`` founding voters. ``close`` kills them and removes their data."""
 
     def __init__(self, count: int = 3, groups: int = 1, **cluster: Any) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="relay-raft-"))
@@ -137,7 +137,7 @@ class Processes:
     def make(
         self, node: int, *, joining: bool = False, directory: str = "", change: dict[str, Any] | None = None
     ) -> NodeProcess:
-        """A node that is not started. ``joining``: not one of the founders. ``change``: another configuration."""
+        """Create a node without starting it. A ``joining`` node is not a founder; ``change`` overrides settings."""
         config = {
             "name": "test",
             "node": node,
@@ -154,11 +154,11 @@ class Processes:
         for node in self.nodes.values():
             node.start()
         for node in self.nodes.values():
-            node.read()  # that it started
+            node.read()  # wait until it has started
         return self
 
     def leader(self, seconds: float = ANSWER_S) -> NodeProcess:
-        """Wait until one leads in the highest term of those that run."""
+        """Wait until a node leads in the highest term of any running node, and return it."""
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             states = [(node, node.ask("status")) for node in self.nodes.values() if node.process is not None]
@@ -169,7 +169,7 @@ class Processes:
         raise TimeoutError("no leader")
 
     def level(self, seconds: float = ANSWER_S) -> None:
-        """Wait until all have applied the same."""
+        """Wait until all nodes agree on the leader and the applied index."""
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             states = [node.ask("status") for node in self.nodes.values()]
@@ -185,9 +185,9 @@ class Processes:
 
 
 def failover_s(cluster: Processes, *, silent: bool = False) -> float:
-    """Kill the leader, or have it say nothing (SIGSTOP); seconds until one of the others acknowledged a write.
+    """Kill the leader, or suspend it if ``silent``, and return the seconds until another node acknowledges a write.
 
-    The node is back at the end.
+    The node is running again when this returns.
     """
     leader = cluster.leader()
     others = [node for node in cluster.nodes.values() if node is not leader]
@@ -199,7 +199,7 @@ def failover_s(cluster: Processes, *, silent: bool = False) -> float:
     for node in others:
         node.tell("put again")
     while True:
-        # Each is asked again as soon as it failed: one of them may wait for the dead leader's answer for a while.
+        # Retry on each node independently, because one of them may wait a while for the dead leader's response.
         for node in list(others):
             try:
                 answer = node.read(0.001)

@@ -26,12 +26,12 @@ from relay.reactor.port import NativePort
 from relay.reactor.stream import Stream
 from relay.reactor.uv import UvReactor
 
-#: What the reactors of the current test opened: "native …" and "add_reader …".
+#: The descriptors that the current test opened, by kind: "native …" and "add_reader …".
 counts: Counter[str] = Counter()
 
 
 class CountedUvReactor(UvReactor):
-    """The reactor under test, counting what its sockets are served by."""
+    """The reactor under test, extended to count native transports and those that use add_reader."""
 
     def opened(self, native: Stream | NativePort | NativeDatagrams) -> None:
         """Count a native transport."""
@@ -40,7 +40,7 @@ class CountedUvReactor(UvReactor):
         super().opened(native)
 
     def addReader(self, reader: Any) -> None:  # noqa: N802 - Twisted's name
-        """Count what is watched by add_reader."""
+        """Count a descriptor that is not a native transport."""
         if not isinstance(reader, Stream | NativePort | NativeDatagrams):
             counts[f"add_reader {_kind(reader)}"] += 1
         super().addReader(reader)
@@ -70,7 +70,7 @@ def install(name: str) -> str:
 
 
 def close_loops_after_tests() -> None:
-    """Let each reactor that a test built close its loop, which holds descriptors, when the test is over."""
+    """Close the event loop of each reactor that a test built when the test ends, to free its descriptors."""
     from twisted.internet.test.reactormixins import ReactorBuilder
 
     unbuild = ReactorBuilder._unbuildReactor
@@ -80,10 +80,10 @@ def close_loops_after_tests() -> None:
         if isinstance(reactor, UvReactor):
             loop = reactor.turn.loop
             loop.call_soon(loop.stop)
-            loop.run_forever()  # what was being closed is closed
+            loop.run_forever()  # let pending closes finish
             loop.close()
 
-    ReactorBuilder._unbuildReactor = unbuild_and_close  # type: ignore[method-assign]  # that is the point
+    ReactorBuilder._unbuildReactor = unbuild_and_close  # type: ignore[method-assign]  # a deliberate monkey patch
 
 
 def tests_of(module: str, reactor: str) -> Iterator[tuple[str, TestCase]]:
@@ -106,7 +106,7 @@ def _flatten(suite: Any) -> Iterator[TestCase]:
 
 
 def outcome_of(test: TestCase) -> tuple[str, str]:
-    """Run ``test``; return how it ended, and why if it did not pass."""
+    """Run ``test``, and return its outcome and the reason if it did not pass."""
     from twisted.trial.reporter import TestResult
 
     result = TestResult()
@@ -120,7 +120,7 @@ def outcome_of(test: TestCase) -> tuple[str, str]:
 
 
 def main() -> None:
-    """Run: arguments are the reactor, the module, the descriptor to report to, and ids not to run."""
+    """Run a module. The arguments are the reactor, the module, the descriptor to report to, and test IDs to skip."""
     reactor, module, descriptor, *done = sys.argv[1:]
     report: IO[str] = os.fdopen(int(descriptor), "w", buffering=1)
     for identity, test in tests_of(module, install(reactor)):
@@ -131,4 +131,4 @@ def main() -> None:
             counts.clear()
     print(json.dumps({"done": True}), file=report)
     report.close()
-    os._exit(0)  # threads and reactors of the tests are left as they are
+    os._exit(0)  # do not wait for threads and reactors that the tests left behind

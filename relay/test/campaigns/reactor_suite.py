@@ -30,7 +30,7 @@ import attrs
 
 from relay.test.support.paths import ROOT
 
-#: The modules that have to be as on epoll, and the one that is reported apart.
+#: The modules whose results must match those on epoll. ``APART`` has those that get a separate table.
 MODULES = ("tcp", "tls", "unix", "udp", "time", "core", "base", "threads", "fdset", "process")
 APART = ("endpoints",)
 
@@ -46,7 +46,7 @@ EXCLUDED = {
 }
 
 _LIMIT_S = 60.0
-_STARTUP_LIMIT_S = 60.0  # until the first test begins: the imports
+_STARTUP_LIMIT_S = 60.0  # for the imports before the first test
 
 
 @attrs.define
@@ -58,7 +58,7 @@ class ModuleRun:
     counts: Counter[str] = attrs.field(factory=Counter)
 
     def end(self, identity: str, outcome: str, why: str) -> None:
-        """Note the end of a test."""
+        """Record the outcome of a test."""
         excluded = outcome == "failed" and identity in EXCLUDED
         self.outcomes[identity] = "excluded" if excluded else outcome
         self.why[identity] = why
@@ -68,12 +68,12 @@ class ModuleRun:
         return {identity for identity, had in self.outcomes.items() if had == outcome}
 
     def numbers(self) -> list[int]:
-        """Return how many passed, failed, were skipped, are excluded."""
+        """Return the numbers of passed, failed, skipped and excluded tests."""
         return [len(self.having(outcome)) for outcome in ("passed", "failed", "skipped", "excluded")]
 
 
 def run_module(reactor: str, name: str, limit_s: float) -> ModuleRun:
-    """Run the test module ``name`` against ``reactor``, in as many processes as it takes to get past the hangs."""
+    """Run the test module ``name`` against ``reactor``, continuing in a new process after each hang."""
     run = ModuleRun()
     while not run_process(run, reactor, f"twisted.internet.test.test_{name}", limit_s):
         pass
@@ -81,7 +81,7 @@ def run_module(reactor: str, name: str, limit_s: float) -> ModuleRun:
 
 
 def run_process(run: ModuleRun, reactor: str, module: str, limit_s: float) -> bool:
-    """Run what is left of ``module`` in one process; return whether it came to the end of the module."""
+    """Run the remaining tests of ``module`` in one process. Return False if another process is needed."""
     source = str(ROOT)
     path = os.pathsep.join(filter(None, [source, os.environ.get("PYTHONPATH")]))
     reading, writing = os.pipe()
@@ -113,7 +113,7 @@ def run_process(run: ModuleRun, reactor: str, module: str, limit_s: float) -> bo
 
 
 def follow(run: ModuleRun, reading: int, limit_s: float) -> str | None:
-    """Read reports until the end; return the test that was running if there was none, "" if none had begun."""
+    """Read the child's reports. Return None if it finished, else the ID of the last test it started, or ""."""
     running = ""
     text = b""
     deadline = time.monotonic() + _STARTUP_LIMIT_S
@@ -162,7 +162,7 @@ def table(runs: dict[str, dict[str, ModuleRun]]) -> str:
 
 
 def faults(runs: dict[str, dict[str, ModuleRun]]) -> list[str]:
-    """Return what makes the suite fail, one text each."""
+    """Describe each problem that makes the suite fail."""
     found = []
     for module, by_reactor in runs.items():
         uv = by_reactor.get("uv")
@@ -180,7 +180,7 @@ def faults(runs: dict[str, dict[str, ModuleRun]]) -> list[str]:
 
 
 def notes(runs: dict[str, dict[str, ModuleRun]]) -> list[str]:
-    """Return what a reader of the table should know: exclusions, and what fails on epoll too."""
+    """Return footnotes for the table: the excluded tests, and those that fail on epoll too."""
     said = []
     for by_reactor in runs.values():
         excluded = sorted(by_reactor.get("uv", ModuleRun()).having("excluded"))
@@ -191,7 +191,6 @@ def notes(runs: dict[str, dict[str, ModuleRun]]) -> list[str]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run as the command line says; return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m relay.test.campaigns.reactor_suite", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--reactor", choices=("uv", "epoll", "both"), default="both")

@@ -48,7 +48,7 @@ RSS_EVERY_S: Final = 0.25
 RSS_TOLERANCE: Final = 0.02
 RSS_ROWS: Final = 12
 LAG_S_MAX: Final = 2.0
-"""Half of what datagrams wait for an acknowledgement at most."""
+"""Half of the longest time that a datagram transport waits for an acknowledgement."""
 CONFIG: Final[dict[str, Any]] = {
     "timing": {"resume_window_s": 60, "drain_s": 0.2, "heartbeat_s": 10},
     "limits": {"provider_grace_s": 60},
@@ -56,24 +56,24 @@ CONFIG: Final[dict[str, Any]] = {
 }
 CLUSTER_CONFIG: Final[dict[str, Any]] = {
     **CONFIG,
-    # Histories that are full early: what grows until then is no leak.
+    # Keep the histories short so that they fill up early, and their growth is not mistaken for a leak.
     "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 200}}],
 }
 FIRST_CHANNELS: Final = 20
-"""Enough for each group to have one."""
+"""Enough channels to put one in each Raft group."""
 MOVED: Final = 'relay_cluster_sessions_moved_total{way="in"}'
 WRONG: Final = (
     "lost", "twice", "out_of_order", "wrong_in_all", "pulls_done_twice", "answered_but_not_done_once",
     "under_way_at_the_end",
 )  # fmt: skip
-"""The figures that have to be 0."""
+"""The results that must be 0."""
 
 Figures = dict[str, Any]
 Meanwhile = Callable[[NodeProcess, float], list[int]]
 
 
 def _watch(node: NodeProcess, seconds: float) -> list[int]:
-    """The node's resident memory until the time is over."""
+    """Sample the node's resident memory for ``seconds``."""
     rss = []
     end = time.monotonic() + seconds
     while time.monotonic() < end:
@@ -84,7 +84,7 @@ def _watch(node: NodeProcess, seconds: float) -> list[int]:
 
 @attrs.frozen
 class Load:
-    """What the sessions do. ``channels``: as in ``relay.test.campaigns.soak_clients``."""
+    """The parameters of the load. ``channels`` holds the prefixes of the groups' channel names."""
 
     sessions: int
     seconds: float
@@ -94,8 +94,12 @@ class Load:
 
 
 def soak(node: NodeProcess, ways: Sequence[Sequence[Way]], load: Load, meanwhile: Meanwhile = _watch) -> Figures:
-    """Load nodes that have started, through a bad network; what came of it. ``ways``: the same to each node;
-    ``node``: the one whose memory is watched."""
+    """Run the load against running nodes through faulty proxies, and return the results.
+
+    Args:
+        node: The node whose memory is measured.
+        ways: Each node's transports, in the same order for all nodes.
+    """
     ports = [([way.port for way in each], each[0].datagrams) for each in zip(*ways, strict=True)]
     network = Helper(
         "relay.test.campaigns.soak_network", {"ports": ports, "breaks_per_s": BREAKS_PER_S, "seed": load.seed}
@@ -132,8 +136,10 @@ def soak(node: NodeProcess, ways: Sequence[Sequence[Way]], load: Load, meanwhile
 
 
 def soak_cluster(nodes: ClusterProcesses, ways: Sequence[Sequence[Way]], load: Load, restart_s: float) -> Figures:
-    """The same of a cluster that runs. Its nodes but the first are restarted in turn, one each ``restart_s``: only a
-    process that lives all the time shows whether memory is flat."""
+    """Soak a running cluster, restarting one node every ``restart_s``.
+
+    The first node is never restarted, because only a long-lived process shows whether memory stays flat.
+    """
     first, *others = processes = list(nodes.nodes.values())
     statuses: list[int] = []
 
@@ -212,7 +218,6 @@ def _cluster(count: int, transports: Sequence[str], load: Load, restart_s: float
 
 
 def main() -> int:
-    """The command."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--sessions", type=int, default=2000)

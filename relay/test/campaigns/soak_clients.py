@@ -24,12 +24,12 @@ from relay.test.campaigns.transports import KCP
 GROUP: Final = 5
 PADDING: Final = (*[0] * 18, 2_000, 20_000)
 HEAD_BYTES: Final = 100
-"""Of a publication's value beside its padding, at most."""
+"""The maximum size of a publication's value without its padding."""
 SETTLE_S: Final = 40.0
 
 
 class Door(msgspec.Struct, frozen=True):
-    """One transport, through the bad network. ``body_bytes_max``: what fits."""
+    """A transport, with the URL of its faulty proxy and the largest body that it can carry."""
 
     name: str
     url: str
@@ -37,8 +37,12 @@ class Door(msgspec.Struct, frozen=True):
 
 
 class Share(msgspec.Struct, frozen=True):
-    """What one process does. ``first``: the number of its first session; ``channels``: how the names of the groups'
-    channels begin, in turn."""
+    """The task of one client process.
+
+    Attributes:
+        first: The number of its first session.
+        channels: The prefixes that the groups' channel names use in rotation.
+    """
 
     doors: list[Door]
     first: int
@@ -51,7 +55,7 @@ class Share(msgspec.Struct, frozen=True):
 
 
 class Member:
-    """One session: what it sent, what it got, what it was asked."""
+    """One session, with a record of the messages that it sent and received and the calls that it handled."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -60,7 +64,7 @@ class Member:
         self.sent = 0
         self.got: dict[int, int] = {}
         self.skipped: set[tuple[int, int]] = set()
-        """Senders and numbers that others have overtaken, and that have not come since."""
+        """The sender and number of each message that was overtaken and has not arrived since."""
         self.late = self.twice = 0
         self.wrong: list[str] = []
         self.done: Counter[int] = Counter()
@@ -68,7 +72,7 @@ class Member:
         self.reset = 0
 
     def event(self, event: Any) -> None:
-        """A publication of the group: the next number of its sender, or something is wrong."""
+        """Record a publication, and check that it has its sender's next number."""
         sender, number, _ = event.value
         expected = self.got.get(sender, 0) + 1
         if number != expected:
@@ -83,12 +87,12 @@ class Member:
             self.twice += 1
 
     def asked(self, call: Any) -> int:
-        """A neighbour's question."""
+        """Handle a call from the previous member of the group."""
         self.done[call.value] += 1
         return int(call.value) + 1
 
     def changed(self, changed: Changed) -> None:
-        """The connection came back."""
+        """Count a reconnect as either a resumed session or a new one."""
         if changed.state == "ready":
             if changed.resumed:
                 self.resumed += 1
@@ -110,7 +114,7 @@ class Soak:
         self.in_flight: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
-        """Connect all, load for the time, let it settle."""
+        """Connect all sessions, run the load, wait for it to drain, and report the results."""
         lag = Lag()
         await self._connect()
         gc.collect()
@@ -145,18 +149,18 @@ class Soak:
             await asyncio.gather(*(one(member) for member in self.members[first : first + 50]))
 
     def _door(self, member: Member) -> Door:
-        """Of a member: a group has one, so that what its members publish fits all of them."""
+        """Return a member's transport. A group shares one, so that every publication fits all its members."""
         return self.share.doors[member.group % len(self.share.doors)]
 
     def _channel(self, member: Member) -> str:
-        """Of its group; each kind of channel meets each door."""
+        """Return the channel of a member's group. Every prefix is combined with every transport."""
         kinds = self.share.channels
         return f"{kinds[member.group // len(self.share.doors) % len(kinds)]}.{member.group}"
 
     async def _paced(self, per_s: float, end: float, act: Any) -> None:
         due = time.monotonic()
         while (now := time.monotonic()) < end:
-            # A machine that is too slow for the rate gets a lower one: arrears are let go.
+            # If the host is too slow for the rate, drop the backlog instead of catching up.
             due = max(due, now - 0.05)
             while due <= now:
                 act()
@@ -184,7 +188,7 @@ class Soak:
             member.wrong.append(f"publish {number} of {member.number}: {error}")
 
     def _group(self, member: Member) -> list[Member]:
-        """Its members."""
+        """Return the members of the group that ``member`` belongs to."""
         first = (member.number - self.share.first) // GROUP * GROUP
         return self.members[first : first + GROUP]
 
@@ -212,15 +216,15 @@ class Soak:
             member.wrong.append(f"pull {number} got {event.value}")
 
     async def _settle(self) -> None:
-        """Until everything under way has ended and every number has arrived, or patience has."""
+        """Wait up to ``SETTLE_S`` until no request is in flight and every publication has arrived."""
         deadline = time.monotonic() + SETTLE_S
         while time.monotonic() < deadline and (self.in_flight or self.missing()):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
 
-    # --- the verdict ----------------------------------------------------------------------------------------------
+    # --- results --------------------------------------------------------------------------------------------------
 
     def missing(self) -> int:
-        """Publications that have not arrived."""
+        """Return the number of deliveries that are still outstanding."""
         return sum(
             other.sent - member.got.get(other.number, 0)
             for member in self.members
@@ -229,7 +233,7 @@ class Soak:
         )
 
     def figures(self) -> dict[str, Any]:
-        """What came of it."""
+        """Return this process's results."""
         wrong = [each for member in self.members for each in member.wrong]
         resumed: Counter[str] = Counter()
         for member in self.members:
@@ -256,7 +260,7 @@ class Soak:
 
 
 def _now() -> str:
-    """To be looked up in the nodes' logs."""
+    """Return the time of day, for finding an event in the nodes' logs."""
     return time.strftime("%H:%M:%S")
 
 

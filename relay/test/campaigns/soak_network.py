@@ -20,8 +20,12 @@ SWALLOW_BYTES_MAX: Final = 200_000
 
 
 class Ways(msgspec.Struct, frozen=True):
-    """``ports``: for each transport those of all nodes, and whether datagrams go there. Each stream goes to a node
-    that is drawn."""
+    """The task of the network process.
+
+    Attributes:
+        ports: For each transport, its port on every node and whether it uses datagrams. Each stream connection goes to
+            a random node.
+    """
 
     ports: list[tuple[list[int], bool]]
     breaks_per_s: float
@@ -29,7 +33,7 @@ class Ways(msgspec.Struct, frozen=True):
 
 
 async def main(ways: Ways) -> None:
-    """Carry and break until there are no more orders."""
+    """Run the proxies, and inject faults on command, until the input closes."""
     lag = Lag()
     rng = random.Random(ways.seed)
     networks: list[Any] = [

@@ -40,22 +40,22 @@ Place = tuple[str, int]
 
 
 class Target(Protocol):
-    """A port under test. ``allowed``: sessions that may be there at the end."""
+    """A simulated port under test. ``allowed`` is the number of sessions that may exist at the end."""
 
     allowed: int
 
     def datagrams(self, rng: random.Random) -> Iterator[bytes]:
-        """Without end."""
+        """Yield spoofed datagrams endlessly."""
 
     def give(self, batch: list[tuple[bytes, Place]]) -> dict[Place, int]:
-        """Let them arrive, and a millisecond pass; the bytes that were sent, by address."""
+        """Deliver a batch, advance the clock by a millisecond, and return the bytes sent to each address."""
 
     def sessions(self) -> int:
-        """How many there are."""
+        """Return the current number of sessions."""
 
 
 class KcpTarget:
-    """KCP with one cipher."""
+    """A KCP port with the given cipher."""
 
     def __init__(self, cipher: str) -> None:
         self.cipher = cipher
@@ -63,7 +63,7 @@ class KcpTarget:
         self.allowed = 0 if cipher not in KEYLESS else self.world.settings.unproven_max
 
     def datagrams(self, rng: random.Random) -> Iterator[bytes]:
-        """Noise, first segments in clear, sealed with another key, and damaged."""
+        """Yield noise, and first segments that are unencrypted, encrypted with the wrong key, or corrupted."""
         ours, others = (cipher_of(self.cipher, key_of(KEY)[::step]) for step in (1, -1))
         while True:
             conv = rng.getrandbits(32)
@@ -77,19 +77,17 @@ class KcpTarget:
             yield bytes(damaged)
 
     def give(self, batch: list[tuple[bytes, Place]]) -> dict[Place, int]:
-        """See ``Target``."""
         self.world.port.receive(batch)
         self.world.clock.advance(0.001)
         sent, self.world.socket.sent = self.world.socket.sent, {}
         return {place: sum(map(len, datagrams)) for place, datagrams in sent.items()}
 
     def sessions(self) -> int:
-        """See ``Target``."""
         return len(self.world.port.sessions)
 
 
 class UdpTarget:
-    """relay over UDP, with or without the secure channel."""
+    """A port for relay's UDP transport, with or without the secure channel."""
 
     allowed = 0
 
@@ -98,8 +96,7 @@ class UdpTarget:
         self.post = Post(secure=secure)
 
     def datagrams(self, rng: random.Random) -> Iterator[bytes]:
-        """Noise, hellos without cookie, with a made-up one and with one made for another address, packets and finishes
-        of no connection."""
+        """Yield noise, hellos with a missing, forged or another address's cookie, and packets without a connection."""
         secure = ClientHandshake(rng.randbytes(32), lambda _: True).hello if self.secure else b""
         while True:
             nonce = rng.randbytes(packets.NONCE_BYTES)
@@ -112,7 +109,6 @@ class UdpTarget:
             yield bytes((packets.FINISH,)) + rng.randbytes(rng.randrange(100))
 
     def give(self, batch: list[tuple[bytes, Place]]) -> dict[Place, int]:
-        """See ``Target``."""
         self.post.port.receive(batch)
         self.post.clock.advance(0.001)
         sent: dict[Place, int] = {}
@@ -122,12 +118,11 @@ class UdpTarget:
         return sent
 
     def sessions(self) -> int:
-        """See ``Target``."""
         return len(self.post.port.connections) + len(self.post.port._openings)
 
 
 class QuicTarget:
-    """QUIC; connections in the middle of their handshake are counted by ``relay.test.campaigns.quic_spoofed``."""
+    """A QUIC port. Unfinished handshakes are not counted here, but by ``relay.test.campaigns.quic_spoofed``."""
 
     allowed = 0
 
@@ -135,11 +130,10 @@ class QuicTarget:
         self.world = quic.World(retry="load")
 
     def datagrams(self, rng: random.Random) -> Iterator[bytes]:
-        """Noise, first datagrams of real clients, the same damaged, and other versions."""
+        """Yield noise, intact and corrupted Initial packets, and unknown QUIC versions."""
         return quic_spoofed.datagrams(rng, quic_spoofed.initials(self.world))
 
     def give(self, batch: list[tuple[bytes, Place]]) -> dict[Place, int]:
-        """See ``Target``."""
         self.world.port.receive(batch)
         self.world.clock.advance(0.001)
         sent: dict[Place, int] = {}
@@ -148,7 +142,6 @@ class QuicTarget:
         return sent
 
     def sessions(self) -> int:
-        """See ``Target``."""
         return len(self.world.gate.connections)
 
 
@@ -160,16 +153,16 @@ TARGETS: Final[dict[str, Callable[[], Target]]] = {
     "kcp-null": lambda: KcpTarget("null"),
     "quic": QuicTarget,
 }
-"""By name; a transport over datagrams that is new belongs here."""
+"""The targets by name. Add every new datagram transport here."""
 
 
 def resident() -> int:
-    """Bytes of memory of this process."""
+    """Return this process's resident memory in bytes."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def campaign(name: str, count: int, seed: int = 1) -> dict[str, Any]:
-    """The figures of one transport."""
+    """Deliver ``count`` spoofed datagrams to one target, and return the results."""
     target = TARGETS[name]()
     source = target.datagrams(random.Random(seed))
     came = went = before = 0
@@ -183,7 +176,7 @@ def campaign(name: str, count: int, seed: int = 1) -> dict[str, Any]:
         came += sum(len(each) for each, _ in batch)
         went += sum(sent.values())
         sizes = {place: len(each) for each, place in batch}
-        # What goes to somebody who sent in an earlier batch is counted over all only.
+        # Replies to addresses of earlier batches count only towards the total.
         most = max([most, *(size / sizes[place] for place, size in sent.items() if sizes.get(place))])
         before = before or resident()
     grown = resident() - before
@@ -197,7 +190,6 @@ def campaign(name: str, count: int, seed: int = 1) -> dict[str, Any]:
 
 
 def main() -> int:
-    """The command."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("transports", nargs="*", metavar="transport", help=f"of {', '.join(TARGETS)}; all if none")
     parser.add_argument("--datagrams", type=int, default=1_000_000)

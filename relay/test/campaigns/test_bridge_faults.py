@@ -8,10 +8,10 @@ from relay.test.campaigns.bridge_faults import FAULTS, broker_campaign, is_ok, r
 
 
 class BridgeCampaigns(SynchronousTestCase):
-    """With the real servers."""
+    """Tests against real Redis and NATS servers."""
 
     def test_redis_faults_lose_nothing(self):
-        """What was acknowledged is there once, and nobody is disconnected."""
+        """Every acknowledged publication is stored once, and no client is disconnected."""
         rows = redis_campaign(len(FAULTS), list(FAULTS), seed=2, pace=0.3)
         self.assertEqual([row["fault"] for row in rows], list(FAULTS))
         self.assertTrue(is_ok(rows), rows)
@@ -20,13 +20,13 @@ class BridgeCampaigns(SynchronousTestCase):
             self.assertGreaterEqual(row["delivered"], 2 * row["acknowledged"])  # a subscriber on each node
 
     def test_nats_faults_lose_nothing(self):
-        """The same of bridges and the bus, across a broker that is killed."""
+        """Bridges and the bus lose no acknowledged message when the broker is killed."""
         rows = broker_campaign("nats", 1, ["killed"], seed=2, pace=0.3)
         self.assertEqual([row["way"] for row in rows], ["in", "queue out", "out", "bus"])
         self.assertTrue(is_ok(rows), rows)
 
     def test_redis_as_bus(self):
-        """What is published while it is away arrives."""
+        """Messages that are published while Redis is down still arrive."""
         rows = broker_campaign("redis", 1, ["killed"], seed=2, pace=0.3)
         self.assertEqual([(row["way"], row["acknowledged"] > 0) for row in rows], [("bus", True)])
         self.assertTrue(is_ok(rows), rows)

@@ -20,16 +20,16 @@ from relay.test.support.servers.node_process import NodeProcess, running
 
 
 class Campaigns(SynchronousTestCase):
-    """What the long runs check, for a few seconds."""
+    """Runs the soak and garbage campaigns for a few seconds each."""
 
     def test_soak_loses_and_duplicates_nothing(self):
-        """Sessions whose connections break all the time lose nothing, do nothing twice, and keep the order."""
+        """Sessions whose connections keep breaking get every message once and in order."""
         node = NodeProcess(CONFIG)
         self.addCleanup(node.close)
         ways = list(every_transport(node).values())
         node.start()
         figures = soak(node, [ways], Load(sessions=70, seconds=4, seed=3, processes=1))
-        # What SQLite's version means is no matter of this test.
+        # Ignore a warning about the SQLite version.
         self.assertEqual([line for line in node.log.splitlines() if "SQLite" not in line], [])
         for name in (*WRONG, "sessions_lost"):
             self.assertEqual(figures[name], 0, figures)
@@ -37,7 +37,7 @@ class Campaigns(SynchronousTestCase):
         self.assertGreater(figures["delivered"], 500)
 
     def test_garbage_harms_only_its_sender(self):
-        """Broken input costs the one who sent it; the node logs no error and others notice nothing."""
+        """Malformed input affects only its sender: the node logs no error, and other clients lose nothing."""
         node = NodeProcess(GARBAGE_CONFIG)
         self.addCleanup(node.close)
         ways = every_transport(node)
@@ -50,10 +50,10 @@ class Campaigns(SynchronousTestCase):
 
 
 class Overload(SynchronousTestCase):
-    """More than the node can do."""
+    """Tests for a node that receives more calls than it can handle."""
 
     def test_overload_closes_no_connection(self):
-        """Nobody is closed, over datagrams neither, and every answer comes and is right."""
+        """No connection is closed, even over datagram transports, and every call gets the correct reply."""
         node = NodeProcess(overload.CONFIG)
         self.addCleanup(node.close)
         ways = every_transport(node)
@@ -67,10 +67,10 @@ class Overload(SynchronousTestCase):
 
 
 class Clocks(SynchronousTestCase):
-    """The node's clock is set while it works."""
+    """Tests for changes to a running node's clock."""
 
     def check(self, reactor: str) -> None:
-        """An hour forward, and an hour back."""
+        """Step the clock an hour ahead and an hour behind, and check that nothing goes wrong."""
         run = clock_jumps.Run(reactor, sessions=14, seconds=1)
         self.addCleanup(run.node.close)
         figures = asyncio.run(run.run((clock_jumps.HOUR_S, -clock_jumps.HOUR_S)))
@@ -78,19 +78,19 @@ class Clocks(SynchronousTestCase):
         self.assertGreater(figures["done"]["published"], 20)
 
     def test_clock_jumps_are_harmless_on_uv(self):
-        """Nothing is closed, early or late on the uvloop reactor."""
+        """No connection closes, and no timer fires early or late, on the uvloop reactor."""
         self.check("uv")
 
     def test_clock_jumps_are_harmless_on_epoll(self):
-        """Nor on Twisted's own."""
+        """No connection closes, and no timer fires early or late, on Twisted's epoll reactor."""
         self.check("epoll")
 
 
 class Running(SynchronousTestCase):
-    """The node as twistd runs it."""
+    """Tests for a node that runs under twistd."""
 
     def test_signals_stop_node_cleanly(self):
-        """SIGTERM and SIGINT end it with status 0; the node keeps its id over a restart."""
+        """SIGTERM and SIGINT stop the node with status 0, and it keeps its ID across a restart."""
         node = NodeProcess()
         self.addCleanup(node.close)
         names = set()
@@ -109,8 +109,7 @@ class Running(SynchronousTestCase):
             self.assertEqual(node.stop(), 0)
 
     def test_a_page_of_another_site(self):
-        """Without proof of identity a node on loopback is no gift to pages that resolve their own name to it; metrics
-        are for this machine, not for whom a proxy brings."""
+        """A node on loopback without authentication resists DNS rebinding, and denies metrics to proxied requests."""
         with running() as node:
             answers = (("evil.example", "goodbye"), (f"127.0.0.1:{node.web}", "welcome"), ("localhost", "welcome"))
             for host, expected in answers:
@@ -124,7 +123,7 @@ class Running(SynchronousTestCase):
 
     @staticmethod
     def greet(node: NodeProcess, host: str) -> str:
-        """What a page of ``http://host`` is answered when its WebSocket says hello."""
+        """Send a hello over a WebSocket as a page from ``http://host`` would, and return the response."""
         head = (
             f"GET /ws HTTP/1.1\r\nHost: {host}\r\nOrigin: http://{host}\r\nUpgrade: websocket\r\n"
             "Connection: Upgrade\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n"
@@ -141,7 +140,7 @@ class Running(SynchronousTestCase):
             return answer.read(size if size < 126 else int.from_bytes(answer.read(2), "big")).decode()
 
     def test_sighup_reloads_configuration(self):
-        """SIGHUP applies what can change live, names what cannot, and refuses a broken file without harm."""
+        """SIGHUP applies reloadable settings, names those that need a restart, and rejects an invalid file."""
         with running() as node:
             path = Path(node.folder / "more.sock")
             node.config["listeners"].append({"name": "more", "address": f"unix:{path}"})
@@ -157,7 +156,7 @@ class Running(SynchronousTestCase):
             self.assertTrue(node.ready())
 
     def test_reload_with_an_address_in_use(self):
-        """A listener that cannot listen does not keep the others from theirs, and is tried again by the next reload."""
+        """A listener that cannot bind does not block the others, and the next reload retries it."""
         with running() as node, socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
             taken.listen()
@@ -178,7 +177,7 @@ class Running(SynchronousTestCase):
             self.wait_for(node, f"listening on {address}")
 
     def test_mistakes_are_one_line(self):
-        """An address in use, a wrong key, a data directory that cannot be: one clear line and a status other than 0."""
+        """An address in use, an unknown key or an invalid data directory causes a clear error and a non-zero exit."""
         with running() as other:
             address = f"tcp:{other.web}:interface=127.0.0.1"
             for config, words in (
@@ -197,7 +196,7 @@ class Running(SynchronousTestCase):
                 self.assertNotIn("Traceback", node.log)
 
     def test_a_plugin_that_does_not_start(self):
-        """It stops the node, with a line that says so and a status other than 0."""
+        """A plugin that fails to start stops the node with an error message and a non-zero status."""
         node = NodeProcess({"handlers": {"plugins": ["broken_plugin:plugin"]}})
         self.addCleanup(node.close)
         code = "class Broken:\n    name = 'broken'\n    def start(self, node):\n        raise OSError('no database')\n"
@@ -211,7 +210,7 @@ class Running(SynchronousTestCase):
         self.assertIn("the plugin broken failed to start: no database", node.log)
 
     def wait_for(self, node: NodeProcess, words: str) -> None:
-        """Until the node has logged ``words``; asking it something takes its time."""
+        """Wait until the node has logged ``words``. The readiness requests pace the loop."""
         for _ in range(2000):
             if words in node.log:
                 return

@@ -17,7 +17,7 @@ EPOCH = "e"
 
 
 def channel() -> ChannelRecord:
-    """Four publications of two publishers: acknowledged, acknowledged, unknown, refused."""
+    """Return a record of four publications by two publishers: two acknowledged, one unknown and one rejected."""
     record = ChannelRecord()
     for publisher, body in (("p", b"p0"), ("q", b"q0"), ("p", b"p1"), ("q", b"q1")):
         record.send(publisher, body)
@@ -28,12 +28,12 @@ def channel() -> ChannelRecord:
 
 
 class Checker(SynchronousTestCase):
-    """What is wrong is found, and what is allowed is not."""
+    """Tests that the checker reports violations and accepts valid histories."""
 
     def found(
         self, *rows: tuple[int, bytes], epoch: str = EPOCH, before: Callable[[ChannelRecord], Any] | None = None
     ) -> str:
-        """The problems of a history."""
+        """Check a history against ``channel()``, and return the problems as one string."""
         record = channel()
         if before is not None:
             before(record)
@@ -41,27 +41,26 @@ class Checker(SynchronousTestCase):
         return "; ".join(record.problems)
 
     def test_unknown_outcome_may_be_present_or_absent(self):
-        """What was unknown may be there or not."""
         self.assertEqual(self.found((1, b"p0"), (2, b"q0")), "")
         self.assertEqual(self.found((1, b"p0"), (2, b"q0"), (3, b"p1")), "")
 
     def test_lost_publication_is_detected(self):
-        """An acknowledged publication that is not there, or is elsewhere."""
+        """An acknowledged publication that is missing, or at another offset, is reported."""
         self.assertIn("was acknowledged at 2 and is at None", self.found((1, b"p0")))
         self.assertIn("was acknowledged at 1 and is at 2", self.found((1, b"q0"), (2, b"p0")))
 
     def test_an_event_that_left_too_early(self):
-        """What a subscriber saw and the store has not."""
+        """An event that a subscriber received but the store lacks is reported."""
         early = self.found((1, b"p0"), (2, b"q0"), before=lambda record: record.tell(3, b"p1", EPOCH))
         self.assertIn("the last that is stored is 2", early)
 
     def test_an_offset_given_twice(self):
-        """To an event, and after the crash to another publication."""
+        """An offset that was used for an event, and after the crash for another publication, is reported."""
         twice = self.found((1, b"p0"), (2, b"q0"), (3, b"p1"), before=lambda record: record.tell(3, b"other", EPOCH))
         self.assertIn("offset 3 was given to", twice)
 
     def test_gaps_duplicates_and_reordering_are_detected(self):
-        """Gaps, repeats, refused ones, strangers, another order, another epoch."""
+        """Gaps, duplicates, rejected or unsent messages, reordering and a changed epoch are reported."""
         self.assertIn("not consecutive", self.found((1, b"p0"), (3, b"q0")))
         self.assertIn("stored twice", self.found((1, b"p0"), (2, b"q0"), (3, b"q0")))
         self.assertIn("was refused and is stored", self.found((1, b"p0"), (2, b"q0"), (3, b"q1")))
@@ -72,7 +71,7 @@ class Checker(SynchronousTestCase):
         self.assertIn("out of their order", record.problems[0])
 
     def test_queue_violations_are_detected(self):
-        """Lost, delivered again after it was settled, refused and delivered, a number given twice."""
+        """Loss, redelivery after settlement, delivery of a rejected message and a reused number are reported."""
         record = QueueRecord()
         record.ack(b"a", 1)
         record.ack(b"b", 2)
@@ -98,32 +97,31 @@ class Rounds(SynchronousTestCase):
     """A few rounds with a real node."""
 
     def run_rounds(self, how: str, rounds: int, planted: str = "") -> dict[str, Any]:
-        """The figures."""
+        """Run the campaign, and return its results."""
         options = Namespace(how=how, rounds=rounds, planted=planted, window=1200, seconds=0, seed=7)
         return asyncio.run(Campaign(options).run())
 
     def test_sigkill_loses_nothing_acknowledged(self):
-        """SIGKILL at any moment: nothing that was acknowledged is lost."""
         figures = self.run_rounds("kill", 2)
         self.assertTrue(figures["ok"], figures)
         self.assertGreater(figures["publications_acknowledged"], 1000)
         self.assertGreaterEqual(figures["in_flight_max"], 1000)
 
     def test_power_cut(self):
-        """The same when everything that was not synced is lost."""
+        """Nothing that was acknowledged is lost when all unsynced writes are discarded."""
         require("cc")
         figures = self.run_rounds("power", 2)
         self.assertTrue(figures["ok"], figures)
         self.assertGreater(figures["publications_acknowledged"], 500)
 
     def test_failing_syncs(self):
-        """A sync that fails ends the node, and nothing that was acknowledged is lost."""
+        """A failed sync stops the node, and nothing that was acknowledged is lost."""
         require("strace")
         figures = self.run_rounds("sync", 1)
         self.assertTrue(figures["ok"], figures)
         self.assertGreater(figures["syncs_failed"], 0)
 
     def test_a_planted_mistake_is_found(self):
-        """A node that acknowledges before its commit is found out, within some rounds."""
+        """The campaign detects, within a few rounds, a node that acknowledges before it commits."""
         figures = self.run_rounds("kill", 8, "ack_before_commit")
         self.assertTrue(figures["problems"], figures)

@@ -11,10 +11,10 @@ from relay.test.support.servers.node_process import NodeProcess
 
 
 class Broken(SynchronousTestCase):
-    """Behind valid logins."""
+    """Tests for malformed packets that follow a valid login."""
 
     def test_others_notice_nothing(self) -> None:
-        """No mistake of ours in the log, no memory lost, and good clients go on."""
+        """The node logs no traceback and leaks no memory, and well-behaved clients keep working."""
         node = NodeProcess(CONFIG)
         self.addCleanup(node.close)
         node.start()

@@ -37,10 +37,10 @@ OPTIONS = LogOptions(
 
 
 class CampaignTests(SynchronousTestCase):
-    """Three processes."""
+    """Tests for the campaign itself, with three node processes."""
 
     def test_leader_faults_lose_nothing(self):
-        """The leader is killed, cut off and silent: nothing is lost, and all nodes agree afterwards."""
+        """When the leader is killed, partitioned or suspended, nothing is lost and all nodes agree afterwards."""
         how = "--how=kill-leader,cut-leader,stop-leader"
         options = parser().parse_args(["--rounds=3", how, "--workers=1", "--rate=100"])
         figures = asyncio.run(Campaign(options).run())
@@ -66,12 +66,12 @@ class CampaignTests(SynchronousTestCase):
         self.assertEqual(list(plan), [])
 
     def test_no_such_fault(self):
-        """A name that is none is told, before anything starts."""
+        """An unknown fault name is rejected before anything starts."""
         self.assertEqual(main(["--how", "flood"]), 2)
 
 
 class RecordTests(SynchronousTestCase):
-    """What the record finds."""
+    """Tests for the checks of key-value operations."""
 
     def setUp(self):
         self.record = Record()
@@ -81,7 +81,7 @@ class RecordTests(SynchronousTestCase):
         self.record.end(call, end, 2.0, result, revision)
 
     def test_correct_history_has_no_problems(self):
-        """Nothing, where all is well; an unknown write may be there or not."""
+        """A valid history passes. A write with an unknown outcome may be present or absent."""
         self.call("write", "a", "done", revision=2)
         self.call("read", None, "done", "a")
         self.call("write", "b", "unknown")
@@ -92,13 +92,13 @@ class RecordTests(SynchronousTestCase):
         self.assertEqual(self.record.counts(), {"acknowledged": 1, "reads": 1, "unknown": 2, "refused": 1})
 
     def test_lost_write_is_detected(self):
-        """An acknowledged write that is not there, or at another revision."""
+        """An acknowledged write that is missing, or at another revision, is reported."""
         self.call("write", "a", "done", revision=2)
         self.assertEqual(len(self.record.lost([])), 1)
         self.assertEqual(len(self.record.lost([(3, "k", "a")])), 1)
 
     def test_done_after_all(self):
-        """A write that was said not to be done, one that was done twice, and one of nobody."""
+        """A stored write is reported if it failed as not done, is duplicated, or was never sent."""
         self.call("write", "a", "not_done")
         self.call("write", "b", "done", revision=3)
         found = self.record.problems([(2, "k", "a"), (3, "k", "b"), (4, "k", "b"), (5, "k", "z")])
@@ -112,7 +112,7 @@ class RecordTests(SynchronousTestCase):
         )
 
     def test_stale_read(self):
-        """A read that shows what was overwritten before it began."""
+        """A read that returns a value that was overwritten before it began is reported."""
         self.call("write", "a", "done", revision=2)
         self.call("write", "b", "done", revision=3)
         self.call("read", None, "done", "a")
@@ -120,7 +120,7 @@ class RecordTests(SynchronousTestCase):
         self.assertEqual(self.record.problems(history), ["the operations of a key are not linearizable"])
 
     def test_recovery_counts_only_later_writes(self):
-        """Only writes that began after the fault tell that it is over."""
+        """Only writes that were sent after the fault count as recovery."""
         record = self.record
         before = record.begin("k", "write", "a", 1.0)
         after = record.begin("k", "write", "b", 3.0)
@@ -131,7 +131,7 @@ class RecordTests(SynchronousTestCase):
 
 
 class LedgerTests(SynchronousTestCase):
-    """What the ledger of messages finds."""
+    """Tests for the checks of channels and queues."""
 
     def setUp(self):
         self.ledger = Ledger()
@@ -144,7 +144,7 @@ class LedgerTests(SynchronousTestCase):
         return wrong
 
     def test_history_violations_are_detected(self):
-        """What is unknown may be stored; what is acknowledged has to be, once, at its place."""
+        """A message with an unknown outcome may be stored. An acknowledged one must be, once and at its offset."""
         self.ledger.published("a", 1, 10)
         self.ledger.failed(11, "unknown")
         self.ledger.history("a", [(1, 10), (2, 11)])
@@ -155,14 +155,14 @@ class LedgerTests(SynchronousTestCase):
         self.assertEqual(self.found(), {"lost": 1, "doubled": 1, "done_after_all": 1})
 
     def test_subscriber_gaps_and_duplicates_are_detected(self):
-        """One may have begun earlier than it had to, and have got further; a gap, a double or a late start is seen."""
+        """A subscriber may start early and end late, but a gap, a duplicate or a late start is reported."""
         stored = [(offset, offset * 10) for offset in range(2, 6)]
         for offsets, gaps in (((1, 2, 3, 4, 5, 6), 0), ((3, 4, 5), 0), ((3, 5), 1), ((3, 4, 4, 5), 1), ((4, 5), 1)):
             self.ledger.followed("ann", "a", [(each, each * 10) for each in offsets], stored, 3)
             self.assertEqual(self.found().get("gaps", 0), gaps, offsets)
 
     def test_redelivery_after_settlement_is_detected(self):
-        """A message may come again in its round, not in a later one when it was settled, nor under another number."""
+        """A settled message may be redelivered in the same round, but not in a later one or at another offset."""
         for number in (10, 11):
             self.ledger.put("q", number - 9, number)
         self.ledger.delivered("q", 1, 10)
@@ -319,10 +319,10 @@ class DataAtRestTests(SynchronousTestCase):
 
 
 class LogTests(SynchronousTestCase):
-    """Logs of two nodes."""
+    """Tests for the comparison of two nodes' Raft logs."""
 
     def log(self, *entries: tuple[int, int, bytes], commit: int) -> Path:
-        """A log with entries of (index, term, data)."""
+        """Write a log with the given (index, term, data) entries, and return its directory."""
         folder = Path(self.mktemp())
         folder.mkdir()
         log = WriteAheadLog(OsFileSystem(), str(folder / "log"), OPTIONS)
@@ -336,20 +336,20 @@ class LogTests(SynchronousTestCase):
         return folder / "log"
 
     def test_committed_entries_must_match(self):
-        """Logs agree up to what both have committed; behind it an old leader's entry may stand."""
+        """Logs must agree up to their common commit index. After it, an old leader's entry may remain."""
         one = self.log((1, 1, b"a"), (2, 1, b"lost"), (2, 2, b"b"), commit=2)
         other = self.log((1, 1, b"a"), (2, 1, b"lost"), commit=1)
         self.assertEqual(log_differences({1: one, 2: other}), [])
 
     def test_committed_differently(self):
-        """An entry that both have committed is another one."""
+        """Different entries at an index that both nodes have committed are reported."""
         one = self.log((1, 1, b"a"), (2, 2, b"b"), commit=2)
         other = self.log((1, 1, b"a"), (2, 1, b"c"), commit=2)
         found = log_differences({1: one, 2: other})
         self.assertEqual(found, ["the logs of nodes 1 and 2 differ at [2], all committed"])
 
     def test_two_leaders(self):
-        """Two entries of one term at one index."""
+        """Different entries with the same term and index are reported."""
         one, other = self.log((1, 1, b"a"), commit=0), self.log((1, 1, b"b"), commit=0)
         found = log_differences({1: one, 2: other})
         self.assertEqual(found, ["term 1 had two leaders: the logs of 1 and 2 differ at 1"])

@@ -9,18 +9,17 @@ from relay.test.support.models.linearizability import Operation, linearizable
 
 
 class HistoryTests(SynchronousTestCase):
-    """Several seeds, and what the check would notice."""
+    """Tests for the recorded histories, and for the register model that checks them."""
 
     def test_histories_are_linearizable(self) -> None:
-        """Every history is that of one register, and all nodes have the same state in the end."""
+        """Every history is linearizable, and all nodes end in the same state."""
         figures = campaign(1, 4)
         self.assertTrue(figures["ok"], figures)
-        # What makes it worth something did happen.
+        # The check is only meaningful if faults and failed operations actually occurred.
         self.assertTrue(all(figures[name] for name in ("not_done", "unknown", "kills", "cuts")), figures)
         self.assertGreater(figures["done"], 1000)
 
     def test_stale_lost_and_duplicate_writes_are_detected(self) -> None:
-        """A stale read, a lost write and a write done twice are noticed."""
         write = Operation("write", "a", True, 1, 2)
         self.assertFalse(linearizable([write, Operation("read", None, "", 3, 4)], "", register))
         other = Operation("write", "b", True, 3, 4)

@@ -27,16 +27,19 @@ WORDS = {
 
 
 def says(words: tuple[str, ...]) -> Callable[[NatReport], bool]:
-    """Whether ``relay nat`` would say all of them."""
+    """Return a predicate for whether the output of ``relay nat`` would contain all of ``words``."""
     return lambda network: all(each in " ".join(in_words(network)) for each in words)
 
 
 class MatrixTests(SynchronousTestCase):
-    """One lab for all, as it takes seconds to build."""
+    """All checks share one test, because the lab takes seconds to build."""
 
     def test_all_pairs_then_a_cut(self):
-        """Each of the 28 pairs talks at once and finds the path that its NATs allow, as do two in one home; no
-        message is lost when a path dies; ``relay nat`` names each kind."""
+        """Each of the 28 pairs communicates at once and finds the path that its NATs allow.
+
+        Two clients behind one NAT do too. No message is lost when a path is cut, and ``relay nat`` identifies each
+        type.
+        """
         require("namespaces")
         with ExitStack() as stack:
             matrix = Matrix(stack)

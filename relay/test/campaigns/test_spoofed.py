@@ -8,11 +8,13 @@ from relay.test.campaigns.spoofed import TARGETS, campaign
 
 
 class Spoofed(SynchronousTestCase):
-    """Datagrams from addresses that would not receive the answer."""
+    """Tests for datagrams with spoofed source addresses."""
 
     def test_every_transport(self):
-        """No session begins where the address is proved or the datagram authenticated, else a bounded number; no
-        address gets more than three times what came from it."""
+        """No address receives more than three times the bytes that it sent, and the number of sessions is bounded.
+
+        Transports that validate the address or authenticate the datagram create no session at all.
+        """
         for name in TARGETS:
             figures = campaign(name, 6_000)
             self.assertTrue(figures["ok"], figures)

@@ -50,7 +50,7 @@ EXAMPLES = 25
 
 
 class Stores(RuleBasedStateMachine):
-    """Both of them, and a clock."""
+    """Applies each operation to both stores, which share a fake clock."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -63,7 +63,7 @@ class Stores(RuleBasedStateMachine):
         self.used: set[tuple[str, str]] = set()
 
     def opened(self) -> SqliteStore:
-        """The file, opened."""
+        """Open the SQLite store."""
         path = os.path.join(self.directory, "relay.db")
         store = SqliteStore(path, self.options, lambda: self.now_ms, self.random.randbytes, on_fatal=_raise)
         store.open()
@@ -76,7 +76,7 @@ class Stores(RuleBasedStateMachine):
         shutil.rmtree(self.directory)
 
     def both(self, ask: Any) -> tuple[Any, Any]:
-        """Ask both; their answers."""
+        """Apply ``ask`` to the in-memory store and the SQLite store, and return both results."""
         answers: list[Any] = []
         for store in (self.memory, self.sqlite):
             ask(store, answers.append)
@@ -85,7 +85,7 @@ class Stores(RuleBasedStateMachine):
         assert len(answers) == 2, answers
         return answers[0], answers[1]
 
-    # --- what can be done -----------------------------------------------------------------------------------------
+    # --- operations -----------------------------------------------------------------------------------------------
 
     @rule(
         realm=REALMS,
@@ -132,7 +132,7 @@ class Stores(RuleBasedStateMachine):
         ),
     )
     def settle(self, realm: str, batch: list[tuple[str, int, int]]) -> None:
-        """Settle a batch, with whatever numbers, the same ones several times."""
+        """Settle a batch of arbitrary message numbers, which may repeat."""
 
         def made() -> list[QueueSettlement]:
             return [
@@ -155,12 +155,12 @@ class Stores(RuleBasedStateMachine):
 
     @rule(realm=REALMS, queue=QUEUES, paused=st.booleans())
     def pause(self, realm: str, queue: str, paused: bool) -> None:
-        """Pause a queue, or not."""
+        """Pause or resume a queue."""
         assert self.both(lambda store, done: store.queues.pause(realm, queue, paused, done)) == (None, None)
 
     @rule(passed_ms=st.sampled_from([1, 400, 1500, 12_000]))
     def later(self, passed_ms: int) -> None:
-        """Time passes, and both trim."""
+        """Advance the clock, and let both stores trim."""
         self.now_ms += passed_ms
         for _ in range(3):
             self.memory.sweep()
@@ -169,11 +169,11 @@ class Stores(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """The file is closed and opened again."""
+        """Close and reopen the SQLite store."""
         self.sqlite.stop()
         self.sqlite = self.opened()
 
-    # --- what must be the same ------------------------------------------------------------------------------------
+    # --- comparisons -----------------------------------------------------------------------------------------------
 
     @rule(
         realm=REALMS,
@@ -186,21 +186,21 @@ class Stores(RuleBasedStateMachine):
         backwards=st.booleans(),
     )
     def read(self, realm: str, channel: str, **wanted: Any) -> None:
-        """Any page is the same, once both have trimmed."""
+        """Check that both stores return the same page after trimming."""
         self.later(0)
         one, other = self.both(lambda store, done: store.history.read(HistoryQuery(realm, channel, **wanted), done))
         assert _page(one) == _page(other)
 
     @invariant()
     def budgets(self) -> None:
-        """Both count the same bytes, once both have trimmed; and the file what a new start would find."""
+        """Check that both stores count the same bytes after trimming, also if the file has been reopened."""
         self.later(0)
         assert self.memory.budget.realms == self.sqlite.writer.budget.realms
         assert self.memory.budget.bytes == self.sqlite.writer.budget.bytes
 
     @invariant()
     def queues(self) -> None:
-        """All queues are the same."""
+        """Check that both stores have the same queues and messages."""
         one, other = self.both(lambda store, done: store.queues.states(done))
         assert sorted(one, key=repr) == sorted(other, key=repr)
         for state in one:
@@ -226,9 +226,8 @@ def _page(page: Any) -> tuple[Any, ...]:
 
 
 class MachineTests(SynchronousTestCase):
-    """The property."""
+    """Runs the state machine."""
 
     def test_stores_are_indistinguishable(self) -> None:
-        """Whatever happens, the two stores cannot be told apart."""
         settings = runs(EXAMPLES)
         run_state_machine_as_test(Stores, settings=type(settings)(settings, stateful_step_count=STEPS))

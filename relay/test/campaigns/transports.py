@@ -27,7 +27,7 @@ DATAGRAMS: Final = frozenset({"udp", "udps", "kcp", "quic"})
 
 @attrs.frozen
 class Way:
-    """One transport of a node. ``url`` gives the URL, also at a proxy's port; ``body_bytes_max``: what fits."""
+    """One transport of a node, with the template of its URL and the largest body that it can carry."""
 
     name: str
     port: int
@@ -35,22 +35,22 @@ class Way:
     body_bytes_max: int = 1_000_000
 
     def url(self, port: int = 0) -> str:
-        """For clients."""
+        """Return the URL for clients, optionally with a proxy's ``port``."""
         return self.form.format(port or self.port)
 
     @property
     def datagrams(self) -> bool:
-        """Whether a proxy in between has to carry datagrams."""
+        """Whether the transport uses datagrams, and so needs a datagram proxy."""
         return self.name in DATAGRAMS
 
 
 def client_options(node: NodeProcess, **more: Any) -> ClientOptions:
-    """What clients need for every way to ``node``."""
+    """Return client options that work for every transport of ``node``."""
     return ClientOptions(kcp=KCP, tls=TlsFiles(ca=str(node.folder / "certificate.pem")), **more)
 
 
 def plain_ways(node: NodeProcess) -> list[Way]:
-    """Those that every node has."""
+    """Return the TCP and WebSocket transports, which every node has."""
     return [Way("tcp", node.stream, "tcp://127.0.0.1:{}"), Way("ws", node.web, "ws://127.0.0.1:{}/ws")]
 
 
@@ -63,7 +63,7 @@ def add_wss(node: NodeProcess, certificate: str, key: str) -> Way:
 
 
 def every_transport(node: NodeProcess, **limits: Any) -> dict[str, Way]:
-    """Add the listeners to ``node``, which has not started; the ways to it by name."""
+    """Add a listener for each transport to ``node``, which has not started, and return the transports by name."""
     secure = free_port()
     udp, udps, kcp, quic = (free_port() for _ in range(4))
     certificate, key = make_certificate(str(node.folder))
@@ -90,7 +90,7 @@ def every_transport(node: NodeProcess, **limits: Any) -> dict[str, Way]:
 
 
 def chosen(names: str, node: NodeProcess, parser: ArgumentParser) -> list[Way]:
-    """The ways that an option names, with commas or by ``all``; the others have listeners, too."""
+    """Add all listeners to ``node``, and return the transports in ``names``, a comma-separated list or ``all``."""
     found = every_transport(node)
     wanted = list(found) if names == "all" else names.split(",")
     if unknown := [name for name in wanted if name not in found]:
