@@ -25,18 +25,18 @@ BROWSER_MODULE = ROOT / "relay" / "client" / "browser" / "relay.js"
 BROWSER_CHECK = JS / "vectors.mjs"
 NODE_TIMEOUT_S = 60
 
-Vector = dict[str, Any]  # Any: JSON
+Vector = dict[str, Any]
 
 
 def load() -> list[Vector]:
-    """The vectors, each with the ``frame_bytes_max`` that holds for it."""
+    """Return the vectors, each with its effective ``frame_bytes_max``."""
     document = json.loads(FILE.read_text(encoding="utf-8"))
     return [{"frame_bytes_max": document["frame_bytes_max"]} | vector for vector in document["vectors"]]
 
 
 def message_of(written: Vector) -> Message:
-    """The message that a vector describes."""
-    fields: dict[int, Any] = {}  # Any: by the field's type
+    """Build the message that a vector describes."""
+    fields: dict[int, Any] = {}
     for name, value in written.get("fields", {}).items():
         number = FIELD_NUMBERS[name]
         type_ = FIELDS[number][1]
@@ -53,7 +53,7 @@ def message_of(written: Vector) -> Message:
 
 
 def plain(message: Message) -> tuple[Message, bool]:
-    """``message`` without the sentence of a refusal, and whether it had one."""
+    """Return ``message`` without its ``REFUSE`` field, and whether it had one."""
     fields = dict(message.fields or {})
     refused = fields.pop(REFUSE, None) is not None
     bare = Message(message.kind, message.name, message.body, message.codec, message.flags, message.seq, fields or None)
@@ -61,7 +61,7 @@ def plain(message: Message) -> tuple[Message, bool]:
 
 
 def cuts(data: bytes) -> Iterator[list[bytes]]:
-    """``data`` whole, in two parts at each byte, and byte by byte."""
+    """Yield ``data`` as lists of chunks: whole, split in two at each position, and byte by byte."""
     yield [data]
     for at in range(1, len(data)):
         yield [data[:at], data[at:]]
@@ -69,14 +69,14 @@ def cuts(data: bytes) -> Iterator[list[bytes]]:
 
 
 class Check:
-    """Goes through vectors; ``totals`` counts what was compared, ``wrong`` says what did not agree."""
+    """Checks vectors. ``totals`` counts the comparisons, and ``wrong`` describes each mismatch."""
 
     def __init__(self) -> None:
         self.totals: Counter[str] = Counter()
         self.wrong: list[str] = []
 
     def vector(self, vector: Vector) -> None:
-        """Checks one vector in all its forms."""
+        """Check one vector in all its encodings."""
         self.totals["vectors"] += 1
         limit = vector["frame_bytes_max"]
         if "binary" in vector:
@@ -128,7 +128,7 @@ class Check:
 
 
 def browser() -> str:
-    """What the browser module's check prints; ``RuntimeError`` when it fails, empty when there is no such module."""
+    """Check the browser module, and return the output, or "" if there is no module. Raises ``RuntimeError``."""
     if not BROWSER_MODULE.exists():
         return ""
     command = ["node", str(BROWSER_CHECK), str(FILE), str(BROWSER_MODULE)]
@@ -139,7 +139,7 @@ def browser() -> str:
 
 
 def main() -> int:
-    """Checks everything and prints totals; returns the exit status."""
+    """Check all vectors, print the totals, and return the exit status."""
     check = Check()
     for vector in load():
         check.vector(vector)

@@ -44,7 +44,7 @@ POLL_S = 0.05
 
 @implementer(IConnection)
 class Kept:
-    """A connection of which nothing is wanted."""
+    """A stub connection that only holds its peer."""
 
     __slots__ = ("heard", "peer")
 
@@ -53,40 +53,40 @@ class Kept:
         self.heard = False
 
     def receive(self, message: Message) -> None:
-        """Nothing comes."""
+        """Ignore a message."""
 
     def failed(self, error: RelayError) -> None:
-        """Nothing fails."""
+        """Ignore an error."""
 
     def lost(self, text: str, clean: bool) -> None:
-        """It is over."""
+        """Ignore the loss of the connection."""
 
 
 @implementer(IAdmission)
 class Keeper:
-    """Admits all, and keeps them."""
+    """A stub core that admits every connection and keeps a reference to it."""
 
     def __init__(self) -> None:
         self.kept: list[Kept] = []
 
     def admit(self, address: str, listener: str) -> int:
-        """Always."""
+        """Admit every address."""
         return 0
 
     def connected(self, peer: IPeer) -> IConnection:
-        """Keep it."""
+        """Create and store a connection for ``peer``."""
         self.kept.append(Kept(peer))
         return self.kept[-1]
 
 
 def resident_bytes() -> int:
-    """This process's resident memory."""
+    """Return this process's resident memory."""
     with open("/proc/self/statm") as file:
         return int(file.read().split()[1]) * resource.getpagesize()
 
 
 def call(port: int, count: int, opening: bytes) -> int:
-    """Start a process that opens ``count`` connections one after another and keeps them; returns its id."""
+    """Fork a process that opens ``count`` connections in sequence and holds them open. Return its PID."""
     pid = os.fork()
     if pid:
         return pid
@@ -100,8 +100,8 @@ def call(port: int, count: int, opening: bytes) -> int:
         os._exit(0)
 
 
-def measure(reactor: Any, count: int, transport: str) -> str:  # Any: the reactor, whichever interfaces it provides
-    """Open the connections; a sentence with the figures."""
+def measure(reactor: Any, count: int, transport: str) -> str:
+    """Open ``count`` connections, and return a line that reports their cost."""
     keeper = Keeper()
     wheel = TimerWheel(reactor)
     wheel.start()
@@ -134,7 +134,6 @@ def measure(reactor: Any, count: int, transport: str) -> str:  # Any: the reacto
 
 
 def main() -> None:
-    """Measure, and print."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--connections", type=int, default=5000)
     parser.add_argument("--transport", choices=sorted(OPENING), default="ws")

@@ -10,11 +10,11 @@ import msgspec
 from relay.admin.schema.catalog import OPERATIONS
 
 NAMES = {"string": "string", "integer": "number", "number": "number", "boolean": "boolean", "null": "null"}
-Schema = dict[str, Any]  # Any: JSON
+Schema = dict[str, Any]
 
 
 def declarations() -> str:
-    """``Requests`` and ``Replies`` by the name of the operation, and what they are made of."""
+    """Return the ``Requests`` and ``Replies`` interfaces, keyed by operation, and the types that they use."""
     operations = OPERATIONS.values()
     types = [each.request for each in operations] + [each.reply for each in operations]
     found, components = msgspec.json.schema_components(types, ref_template="{name}")
@@ -27,8 +27,8 @@ def declarations() -> str:
     return "\n".join(parts) + "\n"
 
 
-def _replies(components: dict[str, Schema], schemas: Any) -> set[str]:  # Any: a tuple of schemas
-    """Names of what replies are made of: the node sends all their fields."""
+def _replies(components: dict[str, Schema], schemas: Any) -> set[str]:
+    """Return the names of the types that occur in replies. The node always sends all their fields."""
     known: set[str] = set()
     waiting = list(schemas)
     while waiting:
@@ -43,7 +43,7 @@ def _replies(components: dict[str, Schema], schemas: Any) -> set[str]:  # Any: a
 
 
 def _type(schema: Schema, whole: bool = False) -> str:
-    """What a schema admits. ``whole``: fields with a default are there, too."""
+    """Return the TypeScript type for a JSON Schema. With ``whole``, fields that have a default are required too."""
     if "$ref" in schema:
         return str(schema["$ref"])
     if "enum" in schema:

@@ -53,7 +53,7 @@ HEIGHT: Final = 900
 
 
 class Talker:
-    """A client of the line protocol that blocks: one request after the other."""
+    """A blocking client for the JSON lines protocol, which makes one request at a time."""
 
     def __init__(self, port: int, user: str = "", device: str = "") -> None:
         self._socket = socket.create_connection(("127.0.0.1", port), WAIT_S)
@@ -62,36 +62,36 @@ class Talker:
         self.tell(kind="hello", body={"user": user, "device": device} if user else {})
         self.hear("welcome")
 
-    def tell(self, **frame: Any) -> None:  # Any: fields of the protocol
-        """Send a frame, and wait for nothing."""
+    def tell(self, **frame: Any) -> None:
+        """Send a frame without waiting for a response."""
         self._socket.sendall(json.dumps(frame).encode() + b"\n")
 
-    def ask(self, **frame: Any) -> dict[str, Any]:  # Any: as above
-        """The answer to a request; what comes before it is dropped."""
+    def ask(self, **frame: Any) -> dict[str, Any]:
+        """Send a request and return its response, discarding any frames before it."""
         self._seq += 1
         self.tell(seq=self._seq, **frame)
         while (found := self._read()).get("seq") != self._seq or found["kind"] not in ("reply", "error"):
             pass
         return found
 
-    def hear(self, kind: str) -> dict[str, Any]:  # Any: as above
-        """The next frame of this kind."""
+    def hear(self, kind: str) -> dict[str, Any]:
+        """Return the next frame of this kind, discarding others."""
         while (found := self._read())["kind"] != kind:
             pass
         return found
 
-    def _read(self) -> dict[str, Any]:  # Any: as above
+    def _read(self) -> dict[str, Any]:
         found: dict[str, Any] = json.loads(self._lines.readline())
         return found
 
     def close(self) -> None:
-        """Leave without a word."""
-        self._lines.close()  # it keeps the socket open, too
+        """Close the connection without sending a goodbye."""
+        self._lines.close()  # the file also holds the socket open
         self._socket.close()
 
 
-def operate(node: NodeProcess, name: str, request: dict[str, Any], key: str = BOSS) -> Any:  # Any: JSON
-    """The reply to an operation."""
+def operate(node: NodeProcess, name: str, request: dict[str, Any], key: str = BOSS) -> Any:
+    """Call an operation of the HTTP API, and return its response."""
     asked = urllib.request.Request(
         f"{node.page}api/v1/{name}", json.dumps(request).encode(),
         {"Authorization": f"Bearer {key}", "Content-Type": "application/json"},
@@ -101,7 +101,7 @@ def operate(node: NodeProcess, name: str, request: dict[str, Any], key: str = BO
 
 
 def sign_in(tab: Tab, node: NodeProcess, page: str, key: str = BOSS) -> None:
-    """Open a page of the console, by key."""
+    """Open a page of the console, and sign in with an API key."""
     tab.driver.get(f"{node.page}console#/{page}")
     tab.driver.execute_script("localStorage.clear()")
     tab.driver.refresh()
@@ -112,7 +112,8 @@ def sign_in(tab: Tab, node: NodeProcess, page: str, key: str = BOSS) -> None:
 
 
 class Shop:
-    """Work for a node: orders that are published, stored and delivered, couriers that take them, calls for prices."""
+    """Generates a shop's traffic: orders are published and enqueued, a courier consumes them, and a till quotes prices.
+    """
 
     def __init__(self, node: NodeProcess, clients: int) -> None:
         self._node = node
@@ -172,28 +173,28 @@ class Shop:
             till.tell(kind="reply", seq=asked["seq"], body={"cents": 250})
 
     def _alive(self) -> None:
-        """Who says nothing for long is taken to be gone."""
+        """Ping from each idle client in turn, so that the node does not close it for inactivity."""
         for each in itertools.cycle(self._idle):
             if self._ended.wait(10 / len(self._idle)):
                 return
             each.tell(kind="ping")
 
     def _strangers(self) -> None:
-        """Who is not let in."""
+        """Keep logging in with an invalid token, so that the console has rejections to show."""
         while not self._ended.wait(2.0):
             with socket.create_connection(("127.0.0.1", self._node.stream), WAIT_S) as stranger:
                 stranger.sendall(b'{"kind":"hello","body":{"token":"an.old.token"}}\n')
                 stranger.recv(4096)
 
     def close(self) -> None:
-        """Work no more."""
+        """Stop the traffic, and disconnect the idle clients."""
         self._ended.set()
         for each in self._idle:
             each.close()
 
 
 def main(folder: Path, seconds: float, pages: Sequence[str]) -> None:
-    """Take the pictures."""
+    """Run the shop for ``seconds``, and save screenshots of ``pages`` in ``folder``."""
     folder.mkdir(parents=True, exist_ok=True)
     node = NodeProcess(CONFIG)
     tab = Tab()

@@ -24,8 +24,8 @@ from relay.test.support.servers.node_process import report
 PROMISE_MS = 100.0
 
 
-async def measure(processes: ClusterProcesses, rounds: int) -> dict[str, Any]:  # Any: numbers
-    """The figures of ``rounds`` hand-overs."""
+async def measure(processes: ClusterProcesses, rounds: int) -> dict[str, Any]:
+    """Measure ``rounds`` handovers, and return the statistics."""
     await processes.leader()
     clients = [await connect(processes.url(node)) for node in (1, 2, 3)]
     try:
@@ -35,10 +35,10 @@ async def measure(processes: ClusterProcesses, rounds: int) -> dict[str, Any]:  
             await each.close()
 
 
-async def _rounds(clients: list[Client], rounds: int) -> dict[str, Any]:  # Any: as above
+async def _rounds(clients: list[Client], rounds: int) -> dict[str, Any]:
     leases = [(await ask(client, "lease_grant", ttl_s=600))["lease"] for client in clients[:2]]
 
-    async def campaign(who: int) -> dict[str, Any]:  # Any: JSON
+    async def campaign(who: int) -> dict[str, Any]:
         return await ask(clients[who], "campaign", election="job", candidate=f"c{who}", lease=leases[who])
 
     await campaign(0)
@@ -72,7 +72,6 @@ async def _rounds(clients: list[Client], rounds: int) -> dict[str, Any]:  # Any:
 
 
 def main(arguments: list[str]) -> int:
-    """The command; its exit status."""
     parser = argparse.ArgumentParser(prog="python -m relay.test.tools.handover", description=__doc__)
     parser.add_argument("--rounds", type=int, default=200)
     parser.add_argument("--json", action="store_true")

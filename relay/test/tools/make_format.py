@@ -44,7 +44,7 @@ from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 
 BEGINNING = 1_735_689_600
-"""When the node believes to start, in Unix time."""
+"""The Unix time that the nodes' clocks show at the first start."""
 CLOCK = """
 import time
 _real = time.time
@@ -53,7 +53,7 @@ time.time = lambda: _real() + _ahead
 """
 DAY_S = 86_400
 LATER_S = 20 * DAY_S
-"""When a message for later is due."""
+"""The time after ``BEGINNING`` at which the scheduled message is due."""
 PASSWORD = "correct horse"
 JWT_SECRET = "the secret of the stored data fixtures"
 FILE_CONTENT = bytes(range(256)) * 4
@@ -98,14 +98,14 @@ def configuration(webhook: int, password: str) -> Written:
 
 
 async def place(client: Client, channel: str, value: Any, **options: Any) -> list[Any]:
-    """Publish; the offset and the epoch."""
+    """Publish ``value``, and return its offset and epoch."""
     done = await client.publish(channel, value, **options)
     assert done is not None
     return [done.offset, done.epoch]
 
 
 async def channels(client: Client) -> Written:
-    """Publications of all kinds; what a key was answered; a last value behind which others came."""
+    """Publish with various options, including a retained message that others follow, and return the positions."""
     found: Written = {}
 
     async def publish(channel: str, value: Any, **options: Any) -> None:
@@ -121,7 +121,8 @@ async def channels(client: Client) -> Written:
 
 
 async def queues(client: Client) -> Written:
-    """Messages that wait, that are done, dead, put off, in an inbox, and in a queue that is paused."""
+    """Store waiting, acknowledged, dead-lettered and scheduled messages, and one each in an inbox and a paused queue.
+    """
     found: Written = {"jobs": []}
     for number in range(6):
         put = await client.enqueue("jobs", f"job {number}", ordering_key="a" if number < 2 else "", priority=2)
@@ -142,7 +143,7 @@ async def queues(client: Client) -> Written:
 
 
 async def cluster(client: Client) -> Written:
-    """Keys, a lease, a duty, a client's session and a snapshot; then more, so that the log goes on behind it."""
+    """Store keys, a lease, an election and a client session, take a snapshot, and write once more after it."""
 
     async def ask(name: str, **arguments: Any) -> dict[str, Any]:
         answer: dict[str, Any] = (await client.pull(f"$raft.{name}", arguments)).value
@@ -251,33 +252,33 @@ async def crash(nodes: Sequence[NodeProcess]) -> Written:
 
 
 class Refusing(BaseHTTPRequestHandler):
-    """A receiver of webhooks that is not ready: what it is told goes on waiting."""
+    """A webhook receiver that is never ready, so that deliveries stay pending."""
 
     def do_POST(self) -> None:
-        """503."""
+        """Respond with status 503."""
         self.rfile.read(int(self.headers["content-length"]))
         self.send_response(503)
         self.end_headers()
 
     def log_message(self, format: str, *arguments: Any) -> None:
-        """Nothing."""
+        """Suppress the request log."""
 
 
 def relay(*arguments: str, text: str = "", **environment: str) -> str:
-    """What the command prints."""
+    """Run the ``relay`` command, and return its output."""
     command = [sys.executable, "-P", "-c", "from relay.cli.main import main; main()", *arguments]
     environ = os.environ | environment
     return subprocess.run(command, input=text, capture_output=True, text=True, check=True, env=environ).stdout
 
 
 def families(node: NodeProcess) -> list[str]:
-    """The names of all metrics, with their kinds."""
+    """Return the name and type of every metric."""
     with urllib.request.urlopen(node.page + "metrics", timeout=10) as answer:
         return sorted(line.removeprefix("# TYPE ") for line in answer.read().decode().splitlines() if "# TYPE" in line)
 
 
 def meet(port: int, config_home: Path, **environment: str) -> None:
-    """Let the command take the key of the node at first use, or compare it with the one it knows."""
+    """Connect with the command, which stores the node's key on first use and verifies it afterwards."""
     url = f"tcp://127.0.0.1:{port}?key=first-use"
     environment["XDG_CONFIG_HOME"] = str(config_home)
     relay("pub", "lobby", "hi", "--url", url, "--user", "ann", "--password", PASSWORD, **environment)

@@ -16,11 +16,11 @@ from relay.wire.protobuf import File, declaration, text
 
 PROTO = DOCS / "relay.proto"
 RECORD = DATA / "grpc1.json"
-"""Every method, field and value of an enumeration that a program may know, with what it is."""
+"""The record of every method, field and enum value that clients may depend on, with its declaration."""
 
 
 def declared(file: File) -> Iterator[tuple[str, str]]:
-    """What programs rely on: a name or number, and what stands there."""
+    """Yield the name or number of each method, field and enum value, with its declaration."""
     assert file.service is not None
     for method in file.service.methods:
         stream = ("stream " * method.asks, "stream " * method.answers)
@@ -34,12 +34,12 @@ def declared(file: File) -> Iterator[tuple[str, str]]:
 
 
 def broken(recorded: dict[str, str], now: dict[str, str]) -> list[str]:
-    """What is not as it was; there may be more."""
+    """Describe each recorded entry that has changed or disappeared. Additions are allowed."""
     return [f"{key} was {was!r} and is {now.get(key)!r}" for key, was in recorded.items() if now.get(key) != was]
 
 
 def main() -> None:
-    """Write both; what was recorded stays as it was."""
+    """Write the schema and the record, unless a recorded entry has changed."""
     file = schema.file()
     now = dict(declared(file))
     recorded = json.loads(RECORD.read_text()) if RECORD.exists() else {}

@@ -30,12 +30,12 @@ def expand(secret: bytes, label: bytes, length: int) -> bytes:
 
 
 def seal(suite: int, key: bytes, nonce: bytes, plain: bytes, extra: bytes) -> bytes:
-    """AEAD of the suite."""
+    """Encrypt ``plain`` with the suite's AEAD cipher, authenticating ``extra``."""
     return (AESGCM if suite == 1 else ChaCha20Poly1305)(key).encrypt(nonce, plain, extra)
 
 
 def records(suite: int, secret: bytes, plains: list[bytes]) -> dict[str, Any]:
-    """A stream (data, other keys, data, end) and datagrams (two of the first epoch, one of the second)."""
+    """Return vectors for a stream (data, key update, data, end) and three datagrams, the last in a new epoch."""
     stream, datagrams = b"", []
     key, iv = expand(secret, b"key", 32), expand(secret, b"iv", 12)
     secret = expand(secret, b"next", 32)
@@ -64,7 +64,7 @@ def records(suite: int, secret: bytes, plains: list[bytes]) -> dict[str, Any]:
 
 
 def handshake(suite: int, offered: bytes, client_key: bytes) -> dict[str, Any]:
-    """One handshake with fixed keys; ``client_key`` b'': the client proves nothing."""
+    """Return the vector of a handshake with fixed keys. If ``client_key`` is empty, the client is anonymous."""
     client_ephemeral, server_ephemeral, server_key = (hashlib.sha256(each).digest() for each in (b"ce", b"se", b"sk"))
     public = [
         X25519PrivateKey.from_private_bytes(each).public_key().public_bytes_raw()

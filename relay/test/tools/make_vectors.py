@@ -30,7 +30,7 @@ FILE = DOCS / "protocol-vectors.json"
 
 
 def connections() -> list[Vector]:
-    """The kinds about the connection."""
+    """Return vectors for the connection-level frames: hello, welcome, ping, pong and goodbye."""
     hello = b'{"version":"1.0","realm":"default","features":["resume"],"heartbeat_ms":25000}'
     welcome = b'{"version":"1.0","node":"n1","session":"n1.s1","resumed":false,"received":0}'
     goodbye = b'{"reason":2,"name":"drain","reconnect":true,"reconnect_after_ms":1500}'
@@ -54,7 +54,7 @@ def connections() -> list[Vector]:
 
 
 def headers() -> list[Vector]:
-    """The numbers of the header."""
+    """Return vectors for the header's fields."""
     return [
         good("publish-json", "A publication with an inline JSON body.",
              {"kind": 32, "name": "room.1", "codec": 2, "body": b'{"text":"hello"}'.hex()},
@@ -88,7 +88,7 @@ def headers() -> list[Vector]:
 
 
 def kinds() -> list[Vector]:
-    """One frame of every kind that the others do not have."""
+    """Return one vector for each frame kind that the other parts do not cover."""
     found = []
     for number, name, route in (
         (33, "event", "room.1"), (34, "subscribe", "room.*"), (35, "unsubscribe", "room.**"), (36, "history", "room.1"),
@@ -98,7 +98,7 @@ def kinds() -> list[Vector]:
         (66, "credit", ""), (67, "consume", "jobs"), (68, "unconsume", "jobs"), (69, "queue", "jobs"),
         (70, "renew", "jobs"),
     ):  # fmt: skip
-        message: dict[str, Any] = {"kind": number, "seq": number}  # Any: JSON
+        message: dict[str, Any] = {"kind": number, "seq": number}
         text = f'{{"kind":"{name}","seq":{number}'
         if route:
             message["name"] = route
@@ -109,7 +109,7 @@ def kinds() -> list[Vector]:
 
 
 def histories() -> list[Vector]:
-    """Channels that keep history (section 10)."""
+    """Return vectors for channels with history (section 10)."""
     since = b'{"since":{"offset":41,"epoch":"a1"},"tags":{"lang":"en"}}'
     answer = b'{"recovered":true,"offset":41,"epoch":"a1"}'
     ask = b'{"after":41,"limit":2,"epoch":"a1"}'
@@ -148,7 +148,7 @@ def histories() -> list[Vector]:
 
 
 def names() -> list[Vector]:
-    """Names at their limits. Their grammar is not the frame's affair."""
+    """Return vectors for the limits of names. Their grammar is not checked at the frame level."""
     longest, accents = "n" * 255, "é" * 128
     return [
         good("name-utf8", "A name outside ASCII.", {"kind": 32, "name": "zürich.日本"},
@@ -170,7 +170,7 @@ def names() -> list[Vector]:
 
 
 def fields() -> list[Vector]:
-    """Every field that is an integer or a text."""
+    """Return a vector for every integer and text field."""
     found = []
     for number, name in (
         (15, "subscription"), (16, "offset"), (18, "accepted_at"), (19, "ttl_ms"), (20, "deadline_ms"),
@@ -197,7 +197,7 @@ def fields() -> list[Vector]:
 
 
 def other_fields() -> list[Vector]:
-    """Fields of the other types, and the types at their limits."""
+    """Return vectors for fields of the other types, and for the limits of each type."""
     metadata = pair(b"content", b"text/plain; a:b") + pair(b"k", b"")
     return [
         good("field-message_id", "Field 1, bytes.", {"kind": 33, "fields": {"message_id": "00ff10"}},
@@ -247,7 +247,7 @@ def other_fields() -> list[Vector]:
 
 
 def bodies() -> list[Vector]:
-    """Codecs, and the ways of a body in JSON."""
+    """Return vectors for codecs, and for the representations of a body in JSON."""
     verbatim = b'{"b":1.50e3,"a":"\\u0041","b":[]}'
     return [
         good("body-none", "An empty raw body has no key.", {"kind": 32, "name": "c"}, frame(32, b"c"),
@@ -296,7 +296,7 @@ def bodies() -> list[Vector]:
 
 
 def broken_fields() -> list[Vector]:
-    """Frames and fields, in both forms, that break the protocol."""
+    """Return vectors for invalid frames and fields, in both encodings."""
     return [
         bad("frame-empty", "A frame of no bytes.", b""),
         bad("frame-short", "A frame of 11 bytes.", frame(20)[:11]),
@@ -342,7 +342,7 @@ def broken_fields() -> list[Vector]:
 
 
 def broken_objects() -> list[Vector]:
-    """Objects that break the protocol."""
+    """Return vectors for invalid JSON objects."""
     return [
         bad("object-no-kind", "An object without a kind.", None, '{"seq":1}'),
         bad("object-kind-range", "A kind over 255.", None, '{"kind":256}'),
@@ -367,7 +367,7 @@ def broken_objects() -> list[Vector]:
 
 
 def newer() -> list[Vector]:
-    """A made-up peer of version 1.9: kinds, flags, fields, codecs and filters that version 1.0 does not know."""
+    """Return vectors from a fictional version 1.9, with kinds, flags, fields, codecs and filters unknown to 1.0."""
     hello = b'{"version":"1.9","features":["resume","teleport"],"shape":{"corners":3}}'
     return [
         good("v1.9-hello", "Unknown keys in the body of hello are ignored.",
@@ -417,7 +417,7 @@ def newer() -> list[Vector]:
 
 
 def streams() -> list[Vector]:
-    """Lengths and line ends."""
+    """Return vectors for stream framing: length prefixes and line endings."""
     one, other = frame(32, b"c", body=b"1"), frame(20, seq=1)
     messages: list[Vector] = [{"kind": 32, "name": "c", "body": b"1".hex()}, {"kind": 20, "seq": 1}]
     line, line2 = '{"kind":"publish","name":"c","data":"MQ=="}', '{"kind":"cancel","seq":1}'
@@ -456,12 +456,12 @@ PARTS = (
 
 
 def vectors() -> list[Vector]:
-    """All vectors, in the order of the file."""
+    """Return all vectors, in the order of the file."""
     return [vector for part in PARTS for vector in part()]
 
 
 def text() -> str:
-    """The file: one vector per line."""
+    """Return the file's text, with one vector per line."""
     each = ",\n".join("  " + json.dumps(vector, ensure_ascii=False) for vector in vectors())
     return '{\n "version": "1.0",\n "frame_bytes_max": 65536,\n "vectors": [\n' + each + "\n ]\n}\n"
 

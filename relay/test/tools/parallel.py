@@ -180,7 +180,7 @@ def parse_arguments(argv):
     parser = argparse.ArgumentParser(
         "bin/test", None, DESCRIPTION, EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
-    # One more than the number of CPUs, because many tests spend their time waiting.
+    # More than the number of CPUs, because many tests spend their time waiting.
     jobs = os.environ.get("RELAY_TEST_JOBS") or str(min((os.cpu_count() or 1) + 2, JOBS_DEFAULT_MAX))
     parser.add_argument("names", nargs="*", metavar="name")
     parser.add_argument("-j", "--jobs", type=job_count, default=jobs, help="processes at a time (default: %(default)s)")

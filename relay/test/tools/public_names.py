@@ -120,7 +120,7 @@ def resolves(name: str) -> bool:
 
 
 def settings(section: Found) -> Iterator[tuple[str, Found]]:
-    """Each setting of a section of the JSON Schema: its choices and bounds, and whether it has to be there."""
+    """Yield each setting in a section of the JSON Schema, with its choices, its bounds and whether it is required."""
     for name, schema in section.get("properties", {}).items():
         found: Found = {"required": name in section.get("required", ())}
         for each in (schema, *schema.get("anyOf", ()), schema.get("items") or {}):
@@ -148,7 +148,7 @@ def names(module: ModuleType, selected: Container[str]) -> Iterator[tuple[str, A
 
 
 def _defined(module: ModuleType) -> set[str]:
-    """The names of its classes, functions and values."""
+    """Return the names that a module defines or deliberately re-exports."""
     found = set(getattr(module, "__all__", ()))
     for node in ast.parse(inspect.getsource(module)).body:
         if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
@@ -161,10 +161,10 @@ def _defined(module: ModuleType) -> set[str]:
     return found
 
 
-def described(value: Any) -> Any:  # Any: whatever a module may define; JSON
-    """The arguments of a function; of a class those and its members; a number or text itself."""
+def described(value: Any) -> Any:
+    """Describe a value: a function by its parameters, a class by those and its members, an int or str by itself."""
     if isinstance(value, InterfaceClass):
-        # Plugins provide these methods: what they are called with stays exactly the same.
+        # Plugins implement these methods, so their parameters must stay exactly the same.
         found = sorted(value.namesAndDescriptions(all=True))
         return {name: [*each.positional] if isinstance(each, Method) else "" for name, each in found}
     if inspect.isfunction(value):
@@ -177,13 +177,13 @@ def described(value: Any) -> Any:  # Any: whatever a module may define; JSON
         if not name.startswith("_") and home.__module__.startswith("relay."):
             member = inspect.getattr_static(value, name)
             members[name] = described(member.__func__ if isinstance(member, staticmethod | classmethod) else member)
-    with contextlib.suppress(ValueError, TypeError):  # a class of C, or one that is not to be called
+    with contextlib.suppress(ValueError, TypeError):  # the class is implemented in C, or has no signature
         members["()"] = arguments(value)
     return members
 
 
-def arguments(function: Any) -> str:  # Any: callable
-    """Their names: ``name=`` may be left out, those behind ``*`` are given by name."""
+def arguments(function: Any) -> str:
+    """Format the parameter names. ``name=`` marks an optional one, and those after ``*`` are keyword-only."""
     return "(" + " ".join(_arguments(inspect.signature(function).parameters.values())) + ")"
 
 
@@ -199,7 +199,7 @@ def _arguments(parameters: Iterable[inspect.Parameter]) -> Iterator[str]:
 
 
 def commands(command: click.Command, path: str) -> Iterator[tuple[str, str]]:
-    """Each command with its options and arguments."""
+    """Yield the path of ``command`` and of each subcommand, with its options and arguments."""
     yield path, " ".join(sorted(name for each in command.params for name in (*each.opts, *each.secondary_opts)))
     if isinstance(command, click.Group):
         context = click.Context(command)
@@ -210,13 +210,13 @@ def commands(command: click.Command, path: str) -> Iterator[tuple[str, str]]:
 
 
 def browser() -> Iterator[tuple[str, str]]:
-    """What the browser's modules declare: exports, methods, options and fields."""
+    """Yield each browser declaration file, with the exports, methods, options and fields that it declares."""
     for path in PACKAGE.rglob("*.d.ts"):
         yield path.name, " ".join(sorted(set(DECLARED.findall(path.read_text("utf-8")))))
 
 
 def loggers() -> Iterator[str]:
-    """The names under which relay logs, which ``log.levels`` may say."""
+    """Yield the names of relay's loggers, which users can refer to in ``log.levels``."""
     for path in PACKAGE.rglob("*.py"):
         parts = path.relative_to(PACKAGE.parent).with_suffix("").parts
         if parts[1] in ("test", "bench"):

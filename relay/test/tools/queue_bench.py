@@ -35,37 +35,37 @@ DRAIN_S: Final = 60.0
 
 
 class _Side(asyncio.Protocol):
-    """One connection: frames in, frames out, one write for each read."""
+    """A raw connection that batches its outgoing frames into one write per read."""
 
     def __init__(self, user: str) -> None:
         self.out: list[bytes] = [kinds.PREFACE, encode_stream(write(kinds.HELLO, Hello(user=user)))]
         self.decoder = BinaryDecoder(1_048_576)
-        self.transport: Any = None  # Any: a transport
+        self.transport: Any = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """``asyncio.Protocol``."""
+        """Disable Nagle's algorithm, and send the opening frames."""
         self.transport = transport
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.flush()
 
     def data_received(self, data: bytes) -> None:
-        """``asyncio.Protocol``."""
+        """Handle the frames in ``data``, and send the responses."""
         for message in self.decoder.receive(data):
             self.take(message)
         self.flush()
 
     def flush(self) -> None:
-        """Write what there is."""
+        """Write the buffered frames."""
         if self.out:
             self.transport.write(b"".join(self.out))
             self.out.clear()
 
     def take(self, message: Message) -> None:
-        """One frame."""
+        """Handle one frame. Subclasses override this."""
 
 
 class Producer(_Side):
-    """``window`` puts are unanswered at a time."""
+    """Keeps ``window`` enqueue requests in flight."""
 
     def __init__(self, window: int) -> None:
         super().__init__("producer")
@@ -80,7 +80,7 @@ class Producer(_Side):
         self.out.append(encode_stream(Message(kinds.PUSH, "job", PAYLOAD, 0, 0, self.seq, {kinds.QUEUE: "bench"})))
 
     def take(self, message: Message) -> None:
-        """An answer: the next."""
+        """Send another request for each reply."""
         if message.kind == kinds.REPLY:
             self.answered += 1
             if not self.stopped:
@@ -90,7 +90,7 @@ class Producer(_Side):
 
 
 class Worker(_Side):
-    """Acknowledges what it gets, one by one."""
+    """Consumes the queue, and acknowledges each message individually."""
 
     def __init__(self, credits: int) -> None:
         super().__init__("worker")
@@ -100,13 +100,13 @@ class Worker(_Side):
         self.out.append(encode_stream(Message(kinds.CONSUME, "bench", seq=1, fields={kinds.CREDITS: credits})))
 
     async def all_of(self, messages: int) -> None:
-        """Wait until so many are done."""
+        """Wait until ``messages`` have been received in total."""
         self._wanted = messages
         if self.done < messages:
             await self._all.wait()
 
     def take(self, message: Message) -> None:
-        """A delivery: done."""
+        """Acknowledge a delivery."""
         if message.kind == kinds.PUSH:
             self.done += 1
             if self.done == self._wanted:
@@ -118,7 +118,7 @@ class Worker(_Side):
 
 
 async def through(node: NodeProcess, seconds: float, window: int, credits: int) -> dict[str, Any]:
-    """The figures of a steady flow."""
+    """Measure the throughput and CPU cost of a steady flow of messages through ``node``."""
     loop = asyncio.get_running_loop()
     _, worker = await loop.create_connection(lambda: Worker(credits), "127.0.0.1", node.stream)
     _, producer = await loop.create_connection(lambda: Producer(window), "127.0.0.1", node.stream)
@@ -137,7 +137,7 @@ async def through(node: NodeProcess, seconds: float, window: int, credits: int) 
 
 
 async def fill(node: NodeProcess, queues: int) -> None:
-    """One message into each of so many queues."""
+    """Create ``queues`` queues with one message each."""
     async with await connect(node.tcp, user="filler") as client:
         room = asyncio.Semaphore(FILL_WINDOW)
 
@@ -150,7 +150,7 @@ async def fill(node: NodeProcess, queues: int) -> None:
 
 
 def timed_start(node: NodeProcess) -> float:
-    """Start a node that was stopped; seconds until it has answered a question about a queue."""
+    """Start a stopped node, and return the seconds until it answers a request about a queue."""
     at = time.monotonic()
     node.start()
 
@@ -167,7 +167,7 @@ def timed_start(node: NodeProcess) -> float:
 
 
 def many(queues: int) -> dict[str, Any]:
-    """The figures of a start."""
+    """Measure start-up time and memory, first with no queues and then with ``queues`` of them."""
     node = NodeProcess({"limits": {"connections_max": 1000}})
     try:
         empty = timed_start(node)
@@ -188,7 +188,7 @@ def many(queues: int) -> dict[str, Any]:
 
 
 def flow(seconds: float, window: int, credits: int) -> dict[str, Any]:
-    """The figures of a node of its own."""
+    """Start a node, and run ``through`` on it."""
     node = NodeProcess().start()
     try:
         return asyncio.run(through(node, seconds, window, credits))
@@ -197,7 +197,6 @@ def flow(seconds: float, window: int, credits: int) -> dict[str, Any]:
 
 
 def main() -> int:
-    """The command; 1 when a figure cannot be had."""
     parser = argparse.ArgumentParser(description="Measure queues through a node.")
     parser.add_argument("--seconds", type=float, default=10.0)
     parser.add_argument("--window", type=int, default=2000, help="puts without their answer")

@@ -43,12 +43,15 @@ Runner = Callable[[Directive], str]
 
 
 def quorum_runner() -> Runner:
-    """Runs ``committed`` and ``vote``; each directive stands alone."""
+    """Return a runner for ``committed`` and ``vote``, whose directives are independent."""
     return _run_quorum
 
 
 def confchange_runner() -> Runner:
-    """Runs ``simple``, ``enter-joint`` and ``leave-joint`` on one configuration; each moves the log on by an entry."""
+    """Return a runner for ``simple``, ``enter-joint`` and ``leave-joint``.
+
+    The directives share one configuration, and each advances the log by one entry.
+    """
     changer = Changer(Configuration(), {}, last_index=0, inflight_max=10, inflight_bytes_max=0)
 
     def _run(directive: Directive) -> str:
@@ -89,7 +92,7 @@ def _run_quorum(directive: Directive) -> str:
         votes = {node: value == "y" for node, value in known.items()}
         result = joint_vote_result(incoming, outgoing, votes) if joint else vote_result(incoming, votes)
         text = VOTE_NAMES[result] + "\n"
-        # A half more that decides everything, and the halves exchanged, make no difference.
+        # Swapping the halves of a joint configuration, or adding an empty half, must not change the result.
         if joint_vote_result(outgoing, incoming, votes) != result:
             text += "<-- via symmetry\n"
         return text
@@ -119,18 +122,18 @@ _RUNNERS: dict[str, Callable[[], Runner]] = {
 
 
 def interaction_runner() -> Runner:
-    """Runs everything else, on a bench that begins empty."""
+    """Return a runner for interaction scenarios, which starts without any nodes."""
     bench = Bench()
     return lambda directive: raft_interaction.run(bench, directive)
 
 
 def without_log_lines(text: str) -> str:
-    """The text without the nodes' log lines; if nothing else was there, what stands for nothing."""
+    """Return ``text`` without the nodes' log lines, or "ok" if nothing remains."""
     return "".join(line for line in text.splitlines(keepends=True) if not _LOG_LINE.match(line)) or "ok\n"
 
 
 def first_difference(expected: str, actual: str) -> str:
-    """The first line in which two texts differ."""
+    """Describe the first line in which two texts differ."""
     pairs = zip_longest(expected.split("\n"), actual.split("\n"))
     for number, (wanted, got) in enumerate(pairs, 1):
         if wanted != got:
@@ -139,7 +142,7 @@ def first_difference(expected: str, actual: str) -> str:
 
 
 def run_file(path: Path, level: str) -> tuple[int, int, list[str]]:
-    """How many directives of a file hold, how many there are, and a line for each that does not hold."""
+    """Run a file, and return the number of passed directives, their total, and a line for each failure."""
     passed, failures = 0, []
     directives = list(parse_scenario(path.read_text(encoding="utf-8")))
     if not directives:
@@ -165,7 +168,6 @@ def run_file(path: Path, level: str) -> tuple[int, int, list[str]]:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The command; its exit status."""
     parser = argparse.ArgumentParser(
         prog="python -m relay.test.tools.raft_scenarios", description="run raft scenario files"
     )

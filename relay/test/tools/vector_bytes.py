@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-Vector = dict[str, Any]  # Any: JSON
+Vector = dict[str, Any]
 
 
 def frame(
@@ -22,7 +22,7 @@ def frame(
     seq: int = 0,
     reserved: int = 0,
 ) -> bytes:
-    """A frame without its length: 12 bytes of header, name, fields, body (section 2)."""
+    """Build a frame without its length prefix: the 12-byte header, name, fields and body (section 2)."""
     header = bytes((kind, codec, flags >> 8, flags & 0xFF))
     header += bytes((seq >> 24 & 0xFF, seq >> 16 & 0xFF, seq >> 8 & 0xFF, seq & 0xFF))
     header += bytes((len(name), reserved, len(fields) >> 8, len(fields) & 0xFF))
@@ -31,17 +31,17 @@ def frame(
 
 
 def field(number: int, value: bytes) -> bytes:
-    """A field: id, length in two bytes, value."""
+    """Build a field: its ID, a two-byte length and the value."""
     return bytes((number, len(value) >> 8, len(value) & 0xFF)) + value
 
 
 def pair(key: bytes, value: bytes) -> bytes:
-    """An entry of a map: length of the key in one byte, key, length of the value in two, value."""
+    """Build a map entry: a one-byte length and the key, then a two-byte length and the value."""
     return bytes((len(key),)) + key + bytes((len(value) >> 8, len(value) & 0xFF)) + value
 
 
 def sized(data: bytes) -> bytes:
-    """A frame of a stream: the length in four bytes, then the frame."""
+    """Prefix a frame with its four-byte length, as in a stream."""
     size = len(data)
     return bytes((size >> 24, size >> 16 & 0xFF, size >> 8 & 0xFF, size & 0xFF)) + data
 
@@ -52,9 +52,9 @@ def good(
     message: dict[str, Any],
     binary: bytes | None = None,
     text: str | None = None,
-    **more: Any,  # Any: JSON
+    **more: Any,
 ) -> Vector:
-    """A vector that is understood."""
+    """Build a vector for a valid frame."""
     vector: Vector = {"name": name, "description": description, "message": message}
     if binary is not None:
         vector["binary"] = binary.hex()
@@ -68,9 +68,9 @@ def bad(
     description: str,
     binary: bytes | None = None,
     text: str | None = None,
-    **more: Any,  # Any: JSON
+    **more: Any,
 ) -> Vector:
-    """A vector that breaks the protocol."""
+    """Build a vector for a frame that violates the protocol."""
     vector: Vector = {"name": name, "description": description, "error": "protocol"}
     if binary is not None:
         vector["binary"] = binary.hex()
@@ -79,17 +79,17 @@ def bad(
     return vector | more
 
 
-def stream(name: str, description: str, data: bytes | str, messages: list[Vector], **more: Any) -> Vector:  # Any: JSON
-    """A vector of a binary stream, given as bytes or in hex."""
+def stream(name: str, description: str, data: bytes | str, messages: list[Vector], **more: Any) -> Vector:
+    """Build a vector for a binary stream, given as bytes or in hex."""
     data = bytes.fromhex(data) if isinstance(data, str) else data
     return {"name": name, "description": description, "messages": messages, "stream": data.hex(), **more}
 
 
-def lines(name: str, description: str, text: str, messages: list[Vector], **more: Any) -> Vector:  # Any: JSON
-    """A vector of a stream of lines."""
+def lines(name: str, description: str, text: str, messages: list[Vector], **more: Any) -> Vector:
+    """Build a vector for a stream of JSON lines."""
     return {"name": name, "description": description, "messages": messages, "lines": text, **more}
 
 
 def inline(kind: str, body: bytes) -> str:
-    """An object that has a kind and an inline body only."""
+    """Return a JSON frame that has only a kind and an inline body."""
     return f'{{"kind":"{kind}","body":{body.decode()}}}'
