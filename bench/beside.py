@@ -1,8 +1,8 @@
-"""Two revisions of relay beside each other: what a message costs each of them, in interleaved rounds.
+"""Compares the CPU time per message of this checkout with that of another revision, in interleaved rounds.
 
-Each round starts three nodes, this checkout, the revision, and the revision once more, and lets every workload run on
-one after the other; who begins changes from round to round. New processes each time, because where things lie in memory
-makes one process some percent faster than the next. What the revision shows against itself is what means nothing.
+Each round starts three nodes, one from this checkout and two from the revision, and runs every workload on each in
+turn. The order rotates between rounds. The processes are new in each round, because memory layout alone makes one
+process a few percent faster than the next. The difference between the revision's two nodes shows the level of noise.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from relay.errors import ConfigError
 ROOT = Path(__file__).parent.parent
 ROWS = ("fan-out", "one-to-one", "rpc")
 MOST = 1.03
-"""Of the revision's processor time for a message."""
+"""The highest acceptable ratio of this checkout's CPU time per message to the revision's."""
 LEAST_ROUNDS = 5
-"""With fewer the ratios say little."""
+"""With fewer rounds, the ratios are unreliable."""
 
 
 def sources(revision: str, build: Path) -> tuple[str, Path]:
-    """The short name of ``revision`` and its files, with compiled code as here."""
+    """Extract ``revision`` under ``build``, compile its C extensions, and return its short hash and directory."""
     done = subprocess.run(
         ["git", "rev-parse", "--short", "--verify", f"{revision}^{{commit}}"], cwd=ROOT, capture_output=True, text=True
     )
@@ -52,7 +52,7 @@ def _build_extensions(checkout: Path) -> None:
 
 
 def compare(revision: str, build: Path, rounds: int, seconds: float, wanted: tuple[str, ...]) -> str:
-    """Measure and say it in Markdown."""
+    """Run the ``wanted`` workloads, and return the results as a Markdown table."""
     name, folder = sources(revision, build)
     _build_extensions(ROOT)
     found = {row: [[0.0, 0.0, 0.0] for _ in range(rounds)] for row in wanted}
@@ -70,7 +70,7 @@ def compare(revision: str, build: Path, rounds: int, seconds: float, wanted: tup
 
 
 def cpu_us(row: str, server: Server, seconds: float) -> float:
-    """Processor time of the server for a message."""
+    """Run one workload, and return the server's CPU time per message."""
     asked = attrs.evolve(loads(row, server.addresses["tcp"], dialect="relay")[0], seconds=seconds, warmup=0.5)
     result = generator.run(asked, server.pid)
     if result.errors or not result.cpu_us:
@@ -79,7 +79,7 @@ def cpu_us(row: str, server: Server, seconds: float) -> float:
 
 
 def _line(row: str, rounds: list[list[float]]) -> tuple[str, ...]:
-    """One workload: the medians, their ratio, and whether that is more than chance."""
+    """Return a workload's table row: the medians, their ratios, and a verdict that allows for the noise."""
     now, then, again = (statistics.median(each) for each in zip(*rounds, strict=True))
     ratio, itself = now / then, again / then
     noise = max(itself, 1 / itself)

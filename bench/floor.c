@@ -1,5 +1,5 @@
-/* What the kernel alone takes for the load of bench/connections: the same sockets, processes, sizes and rate, and
- * nothing but send and recv. No protocol, no heartbeats, and nothing crosses between the senders. Linux.
+/* Measures the kernel's own cost for the load of bench/connections. It has the same sockets, processes, sizes and rate,
+ * but only calls send and recv: there is no protocol, no heartbeat and no traffic between the senders. Linux only.
  *
  *     cc -O2 -o bench/.build/floor bench/floor.c && bench/.build/floor
  */
@@ -41,7 +41,7 @@ static double seconds(clockid_t clock)
     return now.tv_sec + now.tv_nsec / 1e9;
 }
 
-/* Its share of each publication, to the next sockets in turn; a frame begins with the time at which it was due. */
+/* Send this pair's share of each publication to its sockets in turn. A frame starts with the time it was due. */
 static void send_all(int pair, int listener)
 {
     static int sockets[SOCKETS];
@@ -69,7 +69,7 @@ static void send_all(int pair, int listener)
 static void receive_all(int pair, const struct sockaddr_in *to)
 {
     const int epoll = must(epoll_create1(0), "epoll");
-    must(sched_setscheduler(0, SCHED_BATCH, &(struct sched_param){0}), "scheduler"); /* as the generators */
+    must(sched_setscheduler(0, SCHED_BATCH, &(struct sched_param){0}), "scheduler"); /* like the generators */
     for (int each = 0; each < SOCKETS; each++) {
         const int made = must(socket(AF_INET, SOCK_STREAM, 0), "socket");
         const struct sockaddr_in from = {AF_INET, 0, {htonl(0x7F010001 + pair * 256 + each % 4)}};

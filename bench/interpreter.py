@@ -1,7 +1,7 @@
-"""Which build of Python the servers run on: the quickest that can use this installation's packages.
+"""Chooses the fastest Python build that can use this installation's packages, to run the servers on.
 
-A build with profile-guided optimisation (Debian's, the official images) interprets a fifth faster than one of
-``./configure && make`` (pyenv's default). Not every build says how it was made, so each is timed.
+A build with profile-guided optimisation (Debian's, the official images) is a fifth faster than a plain ``./configure &&
+make`` (pyenv's default). Not every build records how it was configured, so each one is timed.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import sysconfig
 from pathlib import Path
 
 CHOSEN = "RELAY_BENCH_PYTHON"
-"""In the environment: the interpreter to take, without a look at others."""
+"""The environment variable that names an interpreter to use without timing any others."""
 QUICKER = 0.95
-"""Another build is taken when it needs less than this part of the time."""
+"""Another build is chosen if it needs less than this fraction of the current one's time."""
 WORK = """
 import time
 class Thing:
@@ -31,7 +31,7 @@ print(min(once() for _ in range(7)))
 
 
 def described() -> str:
-    """This interpreter, for a report."""
+    """Describe this interpreter's version and build, for a report."""
     where = Path(os.path.realpath(sys.executable))
     if where.parent == Path("/usr/bin"):
         build = f"{platform.freedesktop_os_release().get('NAME', 'the system')}'s build"
@@ -43,7 +43,7 @@ def described() -> str:
 
 
 def quickest() -> str:
-    """This interpreter, or the system's of the same version."""
+    """Return the path of this interpreter, or of the system's build of the same version if that is faster."""
     other = shutil.which("python{}.{}".format(*sys.version_info), path="/usr/bin")
     if other is None or os.path.samefile(other, sys.executable):
         return sys.executable
@@ -52,7 +52,7 @@ def quickest() -> str:
 
 
 def go_on_in_quickest(build: Path) -> None:
-    """Begin this program anew in a better interpreter, if there is one; its environment is made under ``build``."""
+    """Re-execute this program in a faster interpreter, if there is one, with a virtual environment under ``build``."""
     wanted = os.environ.get(CHOSEN) or quickest()
     os.environ[CHOSEN] = wanted
     if os.path.samefile(wanted, sys.executable):

@@ -1,12 +1,13 @@
-"""KCP's speed beside kcp-go's in one run: echoes, one way, and what idle sessions cost.
+"""Compares relay's KCP with kcp-go on echo and one-way throughput, and measures the cost of idle sessions.
 
     python bench/kcp_speed.py [--rounds 3] [--seconds 2] [--sessions 20000]
 
-Servers: relay's KCP port in a process of its own, on relay's reactor (``relay.test.interop.peers.kcp_peer``), and
-kcp-go in the program of ``bench/kcp``. The load is kcp-go's, so that both serve the same clients. Each row is the
-median of the rounds, with the smallest and largest; the processor time is the server's, in microseconds for one echo or
-one KB. ``one way … of a core``: sender and receiver in one process, over real sockets, by the processor time that each
-took, which is the same on a machine that has other work.
+The servers are relay's KCP port, in a separate process on relay's reactor (``relay.test.interop.peers.kcp_peer``), and
+the kcp-go program in ``bench/kcp``. kcp-go generates the load for both. Each row gives the median and range of the
+rounds, and the server's CPU time in microseconds per echo or per KB.
+
+The last ``one way`` rows run relay's sender and receiver in one process over real sockets. They give the throughput per
+second of each side's CPU time, which does not depend on other load on the host.
 """
 
 from __future__ import annotations
@@ -40,47 +41,47 @@ ECHOES: Final = ((128, 32, "null"), (1024, 8, "null"), (128, 32, "aes-256-gcm"),
 
 
 def cpu_s(pid: int) -> float:
-    """User and system time of a process."""
+    """Return a process's user and system CPU time."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 
 
 def resident(pid: int) -> int:
-    """Bytes of memory of a process."""
+    """Return a process's resident memory in bytes."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def pinned(core: int) -> Callable[[], None] | None:
-    """For ``preexec_fn``: on that core, where there are two."""
+    """Return a ``preexec_fn`` that pins a process to ``core``, or None on a single-core host."""
     return (lambda: os.sched_setaffinity(0, {core})) if (os.cpu_count() or 1) > 1 else None
 
 
 def settings(cipher: str) -> dict[str, Any]:
-    """relay's side."""
+    """Return the KCP settings for relay's side."""
     found: dict[str, Any] = {"cipher": cipher, "profile": "bulk", "error_correction": "off"}
     return found | ({"key": f"hex:{KEY}"} if cipher != "null" else {})
 
 
 def relay_server(cipher: str, serve: str) -> Any:
-    """A context manager of the process."""
+    """Return a context manager that runs relay's KCP server."""
     wanted = json.dumps([{"settings": settings(cipher), "serve": serve}])
     return process([sys.executable, "-m", "relay.test.interop.peers.kcp_peer", wanted], preexec_fn=pinned(0))
 
 
 def go_server(cipher: str, what: str) -> Any:
-    """The same of kcp-go."""
+    """Return a context manager that runs the kcp-go server."""
     flags = go_flags(Row("kcp-go", True, cipher))
     return process([str(BINARY), what, *flags], preexec_fn=pinned(0))
 
 
 def port_of(name: str, served: Any) -> int:
-    """Where it listens."""
+    """Read the listening port from a server's output."""
     line = served.stdout.readline()
     return int(json.loads(line)[0]) if name == "relay" else int(line.split()[-1].rpartition(":")[2])
 
 
 def echo(name: str, payload: int, depth: int, cipher: str, seconds: float) -> tuple[float, float]:
-    """Echoes a second over 50 sessions, and the server's microseconds for each."""
+    """Return the echoes per second over 50 sessions, and the server's CPU microseconds per echo."""
     with relay_server(cipher, "echo") if name == "relay" else go_server(cipher, "serve") as served:
         port = port_of(name, served)
         before = cpu_s(served.pid)
@@ -90,13 +91,13 @@ def echo(name: str, payload: int, depth: int, cipher: str, seconds: float) -> tu
         ]  # fmt: skip
         said = subprocess.run(command, capture_output=True, text=True, check=True, preexec_fn=pinned(1))
         rate = json.loads(said.stdout)["per_s"]
-        # The load runs half a second before it counts.
+        # The load generator warms up for half a second before it starts counting.
         used = (cpu_s(served.pid) - before) / (seconds + 0.5)
         return rate, used / max(rate, 1) * 1e6
 
 
 def flood(name: str, cipher: str, seconds: float) -> tuple[float, float]:
-    """Bytes a second that kcp-go sends to a server that throws them away, and the server's microseconds for a KB."""
+    """Return the bytes per second that kcp-go sends to a discarding server, and its CPU microseconds per KB."""
     with relay_server(cipher, "discard") if name == "relay" else go_server(cipher, "sink") as served:
         port = port_of(name, served)
         before = cpu_s(served.pid)
@@ -109,24 +110,24 @@ def flood(name: str, cipher: str, seconds: float) -> tuple[float, float]:
 
 
 class Turns(Clock):
-    """A reactor that reads and ends its turns when it is told."""
+    """A fake reactor whose reads and iterations are driven by the caller."""
 
     def __init__(self) -> None:
         super().__init__()
         self.ending: list[Callable[[], None]] = []
 
     def callAtTurnEnd(self, function: Callable[[], None]) -> None:  # noqa: N802 - relay's reactor has it
-        """Keep."""
+        """Queue ``function`` for the next call of ``end``."""
         self.ending.append(function)
 
     def addReader(self, reader: Any) -> None:  # noqa: N802 - Twisted's name
-        """It is read from by hand."""
+        """Do nothing, because the benchmark calls ``doRead`` itself."""
 
     def removeReader(self, reader: Any) -> None:  # noqa: N802 - Twisted's name
-        """Nor any more."""
+        """Do nothing, because readers are not tracked."""
 
     def end(self) -> bool:
-        """The end of a turn; whether there was anything to do."""
+        """End a reactor iteration, and return whether any calls were queued."""
         calls, self.ending = self.ending, []
         for function in calls:
             function()
@@ -134,9 +135,10 @@ class Turns(Clock):
 
 
 def one_way(cipher: str, joined: bool, seconds: float) -> tuple[float, float]:
-    """MB a second of processor time that relay sends, and that it receives: both in this process, over real sockets.
+    """Return the MB per CPU second that relay sends and that it receives, both in this process over real sockets.
 
-    ``joined``: many datagrams in one call of the kernel, as relay does where it can; else one by one.
+    Args:
+        joined: Whether to send many datagrams per system call, as relay does where it can.
     """
     reactor: Any = Turns()
     chosen = msgspec.convert(settings(cipher), Kcp)
@@ -176,7 +178,7 @@ def one_way(cipher: str, joined: bool, seconds: float) -> tuple[float, float]:
 
 
 def idle(count: int, seconds: float) -> dict[str, float]:
-    """Memory and processor time of many sessions that say nothing, each from an address of its own."""
+    """Measure the memory and CPU time of ``count`` idle sessions, each from a different address."""
     with relay_server("null", "echo") as served:
         port = port_of("relay", served)
         base = resident(served.pid)
@@ -185,7 +187,7 @@ def idle(count: int, seconds: float) -> dict[str, float]:
         for index in range(count):
             session = KcpSession(index + 1, PROFILES["bulk"], cipher, os.urandom)
             session.send(b"hello")
-            # 127.0.0.0/8 has addresses enough for one port each: a socket is closed once its session is proven.
+            # 127.0.0.0/8 has an address for every session, so each socket can close once its session is validated.
             one = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             one.bind((f"127.{1 + index // 60_000}.{index // 250 % 240}.{1 + index % 250}", 0))
             one.settimeout(5)
@@ -209,12 +211,11 @@ def idle(count: int, seconds: float) -> dict[str, float]:
 
 
 def spread(values: list[float], form: str) -> str:
-    """Median, smallest and largest."""
+    """Format the median and range of ``values``."""
     return f"{form.format(statistics.median(values))} ({form.format(min(values))}-{form.format(max(values))})"
 
 
 def main() -> None:
-    """The command."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.0)

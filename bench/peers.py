@@ -1,4 +1,4 @@
-"""The servers that relay is compared with: how each is started, and why it is missing where it cannot be."""
+"""Starts the servers that relay is compared with, or reports why one is unavailable."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ SBIN = "/usr/sbin:/usr/local/sbin"
 FAILED_MAX = 200
 CENTRIFUGO = "v6.9.1"
 NATS = load.NATS_VERSION
-"""The newest that Go 1.26 builds."""
+"""The newest version that Go 1.26 can build."""
 SDK = "relay-sdk"
-"""The generator's dialect for relay's binary form as the SDKs speak it."""
+"""The generator's dialect for relay's binary encoding, as the SDKs use it."""
 STREAM = {"name": "durable", "subjects": ["durable.>"], "storage": "file", "max_msgs": 100_000}
-"""As much as the ten channels of the workload keep in relay."""
+"""JetStream's stream, which keeps as many messages as the workload's ten channels do in relay."""
 
 
 class Missing(Exception):
-    """A peer that is not here; its text says why."""
+    """A server is unavailable. The message gives the reason."""
 
 
 @attrs.frozen
 class Peer:
-    """``dialect`` and ``transport`` are what the generator speaks to it."""
+    """A running server, with the ``dialect`` and ``transport`` that the generator uses for it."""
 
     name: str
     version: str
@@ -51,12 +51,12 @@ class Peer:
 
     @property
     def address(self) -> str:
-        """Where the generator connects to."""
+        """The URL that the generator connects to."""
         return self.server.addresses[self.transport]
 
 
 def executable(name: str) -> str:
-    """The path of an installed program."""
+    """Return the path of an installed program. Raises ``Missing``."""
     found = shutil.which(name) or shutil.which(name, path=SBIN)
     if found is None:
         raise Missing(f"{name} is not installed")
@@ -64,13 +64,13 @@ def executable(name: str) -> str:
 
 
 def output(*argv: str) -> str:
-    """What a command prints."""
+    """Run a command, and return its standard output and error."""
     done = subprocess.run(argv, capture_output=True, text=True, timeout=60, cwd="/tmp")
     return (done.stdout + done.stderr).strip()
 
 
 def venv() -> Path:
-    """A virtual environment with crossbar and socketify; made at first use."""
+    """Return the ``bin`` directory of a virtual environment with crossbar and socketify, creating it on first use."""
     if not (VENV / "python").exists():
         subprocess.run([sys.executable, "-m", "venv", str(VENV.parent)], check=True)
     if not (VENV / "crossbar").exists():
@@ -80,7 +80,7 @@ def venv() -> Path:
 
 @contextlib.contextmanager
 def nats() -> Iterator[Peer]:
-    """nats-server, built from its Go module."""
+    """Run nats-server, built from its Go module."""
     program = go_program("github.com/nats-io/nats-server/v2", NATS)
     port = free_port()
     with process([str(program), "-a", "127.0.0.1", "-p", str(port)], {"tcp": f"tcp://127.0.0.1:{port}"}) as server:
@@ -89,7 +89,7 @@ def nats() -> Iterator[Peer]:
 
 @contextlib.contextmanager
 def jetstream() -> Iterator[Peer]:
-    """The same with a stream on the disk, which answers a publication when that is synced."""
+    """Run nats-server with a file stream that acknowledges each publication once it is synced."""
     program = go_program("github.com/nats-io/nats-server/v2", NATS)
     port = free_port()
     with folder() as at:
@@ -108,7 +108,7 @@ def jetstream() -> Iterator[Peer]:
 
 @contextlib.contextmanager
 def mosquitto() -> Iterator[Peer]:
-    """mosquitto of the distribution, QoS 0."""
+    """Run the distribution's Mosquitto, for QoS 0."""
     program = executable("mosquitto")
     port = free_port()
     with folder() as at:
@@ -128,7 +128,7 @@ def mosquitto_version(program: str) -> str:
 
 @contextlib.contextmanager
 def crossbar() -> Iterator[Peer]:
-    """crossbar from PyPI: WAMP with JSON, over RawSocket and WebSocket."""
+    """Run crossbar from PyPI, serving WAMP with JSON over RawSocket and WebSocket."""
     program = venv() / "crossbar"
     if not program.exists():
         raise Missing("crossbar cannot be installed from PyPI here")
@@ -145,7 +145,7 @@ def crossbar() -> Iterator[Peer]:
 
 
 def go_program(module: str, version: str) -> Path:
-    """A program that is a Go module, built at first use."""
+    """Return the path of a Go module's program, building it on first use. Raises ``Missing``."""
     try:
         return load.go_program(module, version)
     except load.LoadFailed as error:
@@ -154,7 +154,7 @@ def go_program(module: str, version: str) -> Path:
 
 @contextlib.contextmanager
 def centrifugo() -> Iterator[Peer]:
-    """centrifugo, built from its Go module: JSON over WebSocket."""
+    """Run Centrifugo, built from its Go module, for JSON over WebSocket."""
     program = go_program("github.com/centrifugal/centrifugo/v6", CENTRIFUGO)
     port = free_port()
     with folder() as at:
@@ -168,13 +168,13 @@ def centrifugo() -> Iterator[Peer]:
 
 
 def package(name: str) -> str:
-    """The version of a package in the peers' virtual environment."""
+    """Return the version of a package in the peers' virtual environment."""
     return output(str(VENV / "python"), "-c", f"import importlib.metadata as m; print(m.version({name!r}))")
 
 
 @contextlib.contextmanager
 def socketify() -> Iterator[Peer]:
-    """uWebSockets by way of socketify from PyPI."""
+    """Run uWebSockets, through socketify from PyPI."""
     python = venv() / "python"
     if subprocess.run([python, "-c", "import socketify"], capture_output=True).returncode:
         raise Missing("socketify cannot be imported: " + output(str(python), "-c", "import socketify")[-FAILED_MAX:])
@@ -186,7 +186,7 @@ def socketify() -> Iterator[Peer]:
 
 @contextlib.contextmanager
 def socket_io() -> Iterator[Peer]:
-    """Socket.IO from npm."""
+    """Run Socket.IO from npm."""
     program = executable("node")
     if not NPM.is_dir():
         NPM.parent.parent.mkdir(parents=True, exist_ok=True)
@@ -205,21 +205,21 @@ def socket_io() -> Iterator[Peer]:
 
 @contextlib.contextmanager
 def relay(reactor: str, transport: str = "tcp", jwt: bool = False) -> Iterator[Peer]:
-    """This checkout."""
+    """Run a node from this checkout."""
     with node(reactor, jwt) as server:
         yield Peer(f"relay ({reactor}, {transport})", commit(), server, SDK, transport)
 
 
 @contextlib.contextmanager
 def bare() -> Iterator[Peer]:
-    """A server that only echoes, on relay's reactor."""
+    """Run a server that only echoes, on relay's reactor."""
     with bare_echo("uv") as server:
         yield Peer("bare echo (uv)", commit(), server, "bare")
 
 
 @contextlib.contextmanager
 def autobahn() -> Iterator[Peer]:
-    """Autobahn's handshake and nothing else, on relay's reactor."""
+    """Run a server that only performs Autobahn's WebSocket handshake, on relay's reactor."""
     port = free_port()
     argv = [sys.executable, str(HERE / "peers" / "handshake_server.py"), "uv", str(port)]
     with process(argv, {"ws": f"ws://127.0.0.1:{port}/ws"}) as server:
@@ -228,7 +228,7 @@ def autobahn() -> Iterator[Peer]:
 
 
 def go_module(path: str) -> None:
-    """Teleport (erpc) and due: raises ``Missing`` with the Go command's own words when the module is not to be had."""
+    """Raise ``Missing`` with the reason why Teleport (erpc) or due cannot be measured: Go's error, or no driver."""
     with folder() as at:
         go = shutil.which("go") or "/usr/local/go/bin/go"
         if not Path(go).exists():
@@ -236,19 +236,19 @@ def go_module(path: str) -> None:
         subprocess.run([go, "mod", "init", "peers"], cwd=at, capture_output=True)
         got = subprocess.run([go, "get", f"{path}@latest"], cwd=at, capture_output=True, text=True, timeout=120)
         if got.returncode:
-            # What the module's server answered, without where it is.
+            # Keep the module server's response, but not its address.
             words = " ".join(got.stderr.rpartition("server response:")[2].split())
             raise Missing(f"go get {path}@latest failed: {words[-FAILED_MAX:]}")
     raise Missing("the module is to be had, but there is no driver for it yet")
 
 
 def commit() -> str:
-    """The checkout's commit."""
+    """Return the short hash of this checkout's commit."""
     return output("git", "-C", str(HERE), "rev-parse", "--short", "HEAD")
 
 
 def started(stack: contextlib.ExitStack, missing: dict[str, str], only: Sequence[str] = ()) -> dict[str, Peer]:
-    """All peers, or ``only`` these beside relay, started; those that cannot be are in ``missing`` with the reason."""
+    """Start all servers, or relay and those in ``only``. For each that cannot start, add the reason to ``missing``."""
     found: dict[str, Peer] = {}
     wanted = {
         "relay": lambda: relay("uv"),

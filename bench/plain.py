@@ -1,6 +1,6 @@
 """The plain case of ``bench/compare``: no TLS, tokens or rate limit, and each workload against many servers."""
 
-# ruff: noqa: RUF001 - signs that belong into a table
+# ruff: noqa: RUF001 - the tables use typographic symbols
 
 from __future__ import annotations
 
@@ -42,8 +42,12 @@ IDLE_FIRST = 200
 
 @attrs.frozen
 class Row:
-    """One workload against some peers; ``base`` is the one that ratios are taken to. ``longer``: it takes so many
-    times ``--seconds``."""
+    """One workload, and the servers to run it against.
+
+    Attributes:
+        base: The server that ratios are relative to.
+        longer: Multiplies the length of a round.
+    """
 
     name: str
     title: str
@@ -54,21 +58,21 @@ class Row:
 
 
 def one(workload: str, **given: object) -> Callable[[Peer], Load]:
-    """A workload of ``relay bench`` for any peer."""
+    """Return a function that builds a ``relay bench`` workload for any server."""
     return lambda peer: loads(workload, peer.address, dialect=peer.dialect, **given)[0]
 
 
 def sessions(peer: Peer) -> Load:
-    """A storm of sessions with a token, for who takes one."""
+    """Return a workload that opens sessions as fast as possible, with a token if the server is relay."""
     if peer.dialect != peers.SDK:
         return loads("connect", peer.address, dialect=peer.dialect)[0]
-    # Without resume: the connections are dropped, and the node would keep all their sessions.
+    # Disable resumption, or the node would keep the session of every dropped connection.
     token = jwt.encode({"sub": "u", "exp": int(time.time()) + 3600}, JWT_SECRET)
     return loads("connect", peer.address, dialect="relay", token=token)[0]
 
 
 def one_way(peer: Peer) -> Load:
-    """1000 messages a second: pushes, or echoes where there is nothing else."""
+    """Return a workload of 1,000 pushes per second, or of echoes for the server that only echoes."""
     if peer.dialect == "bare":
         return Load("echo", peer.address, "bare", connections=50, rate=1000.0)
     return Load("push", peer.address, peer.dialect, connections=50, rate=1000.0)
@@ -84,7 +88,7 @@ ROWS = (
         "nats", one("rpc")),
     Row("echo", "Calls to a handler, 100 connections, one in flight each, 581 bytes",
         ("relay", "relay-ws", "relay-epoll", "bare"), "bare", one("echo")),
-    # JetStream syncs each, and answers when it is through all that wait.
+    # JetStream syncs each publication, and responds only after it has synced all that are waiting.
     Row("stored", "durable publications of 200 bytes, each answered when it is synced; 100 publishers, 1000 in flight",
         ("relay", "jetstream"), "jetstream", one("durable", window=1000), 3),
     Row("latency", "one way at 1000 messages a second", ("relay", "relay-epoll", "nats", "bare"), "bare", one_way),
@@ -96,7 +100,7 @@ ALL_ROWS = (*(row.name for row in ROWS), "idle", "start", "durable")
 def measure(
     row: Row, there: dict[str, Peer], rounds: int, seconds: float, missing: dict[str, str]
 ) -> dict[str, list[Result]]:
-    """``rounds`` results for each peer, interleaved."""
+    """Run a row in interleaved rounds, and return each server's results. Failures are added to ``missing``."""
     found: dict[str, list[Result]] = {name: [] for name in row.peers if name in there}
     for number in range(rounds):
         for name in list(found):
@@ -119,7 +123,7 @@ def measure(
 
 
 def show(row: Row, found: dict[str, list[Result]], there: dict[str, Peer]) -> str:
-    """The table of one workload."""
+    """Return the Markdown table for one workload."""
     base = found.get(row.base, [])
     lines = []
     for name, results in sorted(found.items(), key=lambda each: -statistics.median(map(per_core, each[1]))):
@@ -175,7 +179,7 @@ def memory_summary(memory: dict[str, list[float]], there: dict[str, Peer]) -> st
 
 
 def idle_bytes(server: Server, transport: str, dialect: str) -> float:
-    """Of one idle connection to a fresh node of relay's."""
+    """Return the resident memory per idle connection on a fresh relay node."""
     address = server.addresses[transport]
     generator.run(Load("idle", address, dialect, connections=IDLE_FIRST, seconds=0.2, warmup=0.1), server.pid)
     before = resident_bytes(server.pid)
@@ -186,7 +190,7 @@ def idle_bytes(server: Server, transport: str, dialect: str) -> float:
 
 
 def idle(there: dict[str, Peer], rounds: int) -> dict[str, list[float]]:
-    """Bytes of resident memory for one idle connection, each round against a server of its own for relay."""
+    """Return each server's resident bytes per idle connection. relay gets a fresh node in each round."""
     found: dict[str, list[float]] = {}
     for _ in range(min(rounds, 3)):
         with node("uv") as server:
@@ -205,7 +209,7 @@ def idle(there: dict[str, Peer], rounds: int) -> dict[str, list[float]]:
 
 
 def starts(rounds: int) -> list[float]:
-    """Seconds from starting a node to its first accepted connection."""
+    """Return the seconds from starting a node to its first accepted connection, for each round."""
     found = []
     for _ in range(rounds):
         with node("uv") as server:
@@ -214,7 +218,7 @@ def starts(rounds: int) -> list[float]:
 
 
 def durable_publish(rounds: int) -> Durable:
-    """Publications of 200 bytes that are answered when they are on the disk, beside bare commits as large."""
+    """Compare durable 200-byte publications with bare SQLite commits of the same size."""
     with node("uv") as server:
         found = durable.measure(server, "tcp", rounds * durable.ROUND_S, 200)
     by_name = {each.name: each for each in found}
@@ -222,7 +226,7 @@ def durable_publish(rounds: int) -> Durable:
 
 
 def method(asked: argparse.Namespace, busy: float) -> str:
-    """How it was measured."""
+    """Return the paragraph that describes the method and conditions."""
     command = f"bench/compare --rounds {asked.rounds} --seconds {asked.seconds:g}" + " --all" * asked.all
     command += "".join(f" --{name} {getattr(asked, name)}" for name in ("only", "peers") if getattr(asked, name))
     return (

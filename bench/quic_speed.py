@@ -1,11 +1,13 @@
-"""QUIC's speed: quic-go's client and relay's own against relay's server.
+"""Measures relay's QUIC server with quic-go's client and with relay's own.
 
     python bench/quic_speed.py [--rounds 3] [--mbytes 100] [--mtu 1200]
 
-One way in both directions, the handshake, and with a ticket the first answer (0-RTT). Each row is the median of the
-rounds, with the smallest and largest. ``of a core``: bytes for each second of the processor that the server (and for
-relay's client the client) took, which is the same on a machine that has other work. The server is the product's port
-on relay's reactor, in a process of its own (``relay.test.interop.peers.quic_peer``); relay's client runs on asyncio.
+It measures upload and download throughput, the handshake time, and the time to the first response with a session ticket
+(0-RTT). Each row gives the median and range of the rounds. Rows marked ``of a core`` are MB per second of the server's
+or of relay's client's CPU time, which does not depend on other load on the host.
+
+The server is relay's QUIC port on relay's reactor, in a separate process (``relay.test.interop.peers.quic_peer``).
+relay's client runs on asyncio.
 """
 
 from __future__ import annotations
@@ -28,11 +30,11 @@ from relay.test.interop.quic_go import our_server, run
 from relay.test.interop.run import build, go
 
 COUNT: Final = 40
-"""Connections of which the median is taken."""
+"""The number of connections over which the median handshake time is taken."""
 
 
 class FlowLine:
-    """A ``relay.client.transports.adapter.TransportAdapter`` that asks for bytes, or sends them and waits for one."""
+    """A stand-in for the client's ``TransportAdapter`` that uploads ``coming`` bytes and downloads ``back`` bytes."""
 
     def __init__(self, back: int, coming: int) -> None:
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -46,45 +48,45 @@ class FlowLine:
         self.framing: Any = None
 
     def opened(self, transport: Any, reached: bool = True) -> None:
-        """Ask."""
+        """Send both sizes to the server, and start the upload."""
         self.transport = transport
         transport.write(self.back.to_bytes(8) + self.coming.to_bytes(8))
         self.proceed()
 
     def reached(self) -> None:
-        """Nothing waits for that."""
+        """Ignore the notification that the server has responded."""
 
     def proceed(self) -> None:
-        """Send while there is room."""
+        """Write until the upload is complete or the transport is full."""
         while self.coming > 0 and not self.full:
             chunk = bytes(min(65_536, self.coming))
             self.coming -= len(chunk)
             self.transport.write(chunk)
 
     def writable(self, yes: bool) -> None:
-        """Room, or none."""
+        """Pause or resume the upload."""
         self.full = not yes
         self.proceed()
 
     def received(self, data: bytes) -> None:
-        """Count."""
+        """Count downloaded bytes, and finish when all have arrived."""
         self.back -= len(data)
         if self.back <= 0 and not self.done.done():
             self.done.set_result(None)
 
     def lost(self, reason: str) -> None:
-        """Too early."""
+        """Fail if the connection closes before the transfer is complete."""
         if not self.done.done():
             self.done.set_exception(ConnectionError(reason))
 
 
 async def own(port: int, folder: str, back: int, coming: int) -> float:
-    """Seconds that relay's client takes."""
+    """Return the seconds that a transfer takes with relay's client."""
     options = ClientOptions(tls=TlsFiles(ca=f"{folder}/certificate.pem"))
     runtime = AsyncioRuntime(asyncio.get_running_loop(), options)
     line: Any = FlowLine(back, coming)
     start = time.monotonic()
-    # In the JSON form the transport passes on whatever is written.
+    # With the JSON encoding, the transport passes on written bytes unchanged.
     line.opening = runtime.open(parse(f"quic://127.0.0.1:{port}?form=json"), line)
     await asyncio.wait_for(line.done, 120)
     seconds = time.monotonic() - start
@@ -93,7 +95,7 @@ async def own(port: int, folder: str, back: int, coming: int) -> float:
 
 
 def one_way(total: int, settings: dict[str, Any], client: str, upload: bool) -> dict[str, float]:
-    """MB a second, and of a core."""
+    """Transfer ``total`` bytes, and return the MB per second of wall time and of CPU time."""
     with tempfile.TemporaryDirectory() as folder:
         served = our_server(folder, [{"serve": "flow", "settings": settings}], preexec_fn=pinned(0))
         with served as (pid, (port,)):
@@ -110,7 +112,7 @@ def one_way(total: int, settings: dict[str, Any], client: str, upload: bool) -> 
 
 
 def opening() -> dict[str, float]:
-    """Milliseconds."""
+    """Measure the handshake and the first 0-RTT response, in milliseconds."""
     with tempfile.TemporaryDirectory() as folder:
         served = our_server(folder, [{"serve": "gate"}], preexec_fn=pinned(0))
         with served as (pid, (port,)):
@@ -124,7 +126,6 @@ def opening() -> dict[str, float]:
 
 
 def main() -> int:
-    """The command."""
     parser = argparse.ArgumentParser(prog="python bench/quic_speed.py")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--mbytes", type=int, default=100)
@@ -136,7 +137,7 @@ def main() -> int:
         return 1
     build(compiler, "quic")
     if (os.cpu_count() or 1) > 1:
-        os.sched_setaffinity(0, {1})  # the client's, as in the other measurements
+        os.sched_setaffinity(0, {1})  # the clients' core, as in the other benchmarks
     settings = {"mtu_bytes": options.mtu}
     rows: dict[str, list[float]] = {}
     for _ in range(options.rounds):

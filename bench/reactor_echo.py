@@ -1,18 +1,25 @@
-"""Echo and fan-out on relay's reactor and on Twisted's, in the same run.
+"""Compares echo and fan-out on relay's reactor with Twisted's reactors, in the same run.
 
     python bench/reactor_echo.py [--rounds 5] [--seconds 2] [--connections 1000] [--reactors uv,epoll,asyncio,bare]
 
-Workloads: ``echo-1``, every connection has one frame of 128 bytes in flight; ``echo-32``, it sends 32 frames at once
-and waits for all, which the server writes one by one; ``fan-out``, one connection publishes with 20 frames in flight
-and the server writes each to all connections; ``tls-1``, as echo-1 over TLS 1.3; ``unix-1``, over a UNIX socket.
+Workloads:
 
-Reactors: ``uv`` is ours, ``epoll`` Twisted's default on Linux, ``asyncio`` Twisted's asyncio reactor on a uvloop loop,
-``bare`` an asyncio protocol on uvloop without Twisted, where each frame is one ``transport.write``.
+- echo-1: every connection has one 128-byte frame in flight.
+- echo-32: every connection sends 32 frames at once and waits for all of them. The server writes them one by one.
+- fan-out: one connection publishes with 20 frames in flight, and the server writes each to all connections.
+- tls-1, unix-1: echo-1 over TLS 1.3, and over a Unix socket.
 
-For each round each reactor serves each workload in a process of its own on core 0; the load comes from uvloop in this
-process, on core 1.  Printed are the median rate, and the median processor time of the server (user and system) for
-one frame delivered, with the smallest and largest, and the ratios to epoll.  Processor time is the steadier
-figure; where the load generator is the limit (``busy`` of the server well under 100 %), only that one counts.
+Reactors:
+
+- uv: relay's reactor.
+- epoll: Twisted's default on Linux.
+- asyncio: Twisted's asyncio reactor on a uvloop loop.
+- bare: an asyncio protocol on uvloop without Twisted, with one ``transport.write`` per frame.
+
+In each round, each reactor serves each workload in a new process on core 0. This process generates the load with uvloop
+on core 1. The table gives the median and range of the rate and of the server's CPU time (user and system) per delivered
+frame, and the ratios to epoll. CPU time is the steadier measure. It is the only meaningful one when the load generator
+is the bottleneck, which shows as ``busy`` well under 100%.
 """
 
 from __future__ import annotations
@@ -42,7 +49,7 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def serve(name: str, workload: str, address: str) -> None:
-    """Serve ``workload`` on the reactor ``name`` until killed; say "ready" once it listens."""
+    """Serve ``workload`` on the reactor ``name`` until killed. Print "ready" once it is listening."""
     if name == "bare":
         uvloop.run(serve_bare(workload, address))
         return
@@ -62,11 +69,11 @@ def serve(name: str, workload: str, address: str) -> None:
     from twisted.internet import reactor as installed
     from twisted.internet import ssl as twisted_ssl
 
-    reactor: Any = installed  # its interfaces are not those of its type
-    connections: list[Any] = []  # of the protocols below
+    reactor: Any = installed  # its declared type lacks the interfaces that it provides
+    connections: list[Any] = []  # instances of the protocols below
 
     class Frames(protocol.Protocol):
-        """Takes frames out of what arrives, and answers them one by one."""
+        """Splits the incoming data into frames, and responds to each one separately."""
 
         rest = b""
 
@@ -107,7 +114,7 @@ async def serve_bare(workload: str, address: str) -> None:
     connections: list[asyncio.Transport] = []
 
     class Frames(asyncio.Protocol):
-        """The same as above."""
+        """The asyncio equivalent of the protocols in ``serve``."""
 
         rest = b""
 
@@ -142,16 +149,16 @@ async def serve_bare(workload: str, address: str) -> None:
 
 
 class Load(asyncio.Protocol):
-    """One connection of the load: keeps ``depth`` frames in flight."""
+    """A client connection that keeps ``depth`` frames in flight."""
 
-    delivered = 0  # bytes, of all connections
+    delivered = 0  # bytes received by all connections
 
     def __init__(self, depth: int) -> None:
         self._batch = FRAME * depth
         self._awaited = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Note the transport."""
+        """Store the transport."""
         self._transport: asyncio.Transport = transport  # type: ignore[assignment]
 
     def begin(self) -> None:
@@ -160,7 +167,7 @@ class Load(asyncio.Protocol):
         self._transport.write(self._batch)
 
     def data_received(self, data: bytes) -> None:
-        """Count; send again when all is answered."""
+        """Count the bytes, and send the next batch once the previous one has been echoed."""
         Load.delivered += len(data)
         self._awaited -= len(data)
         if self._awaited <= 0 and self._batch:
@@ -169,10 +176,10 @@ class Load(asyncio.Protocol):
 
 
 class Publisher(Load):
-    """The connection that publishes: one frame for each that comes back to it."""
+    """The publishing connection, which sends a new frame for each one that it receives."""
 
     def data_received(self, data: bytes) -> None:
-        """Count; publish as many frames as came."""
+        """Count the bytes, and publish as many frames as arrived."""
         Load.delivered += len(data)
         self._awaited += len(data)
         frames, self._awaited = divmod(self._awaited, len(FRAME))
@@ -185,17 +192,17 @@ class Publisher(Load):
 
 
 class Stalled(RuntimeError):
-    """The server was not given the processor at all: a machine shared with others."""
+    """The server got no CPU time during a round, which can happen on a shared host."""
 
 
 def cpu_s(pid: int) -> float:
-    """Return the processor time that a process has used, in seconds."""
+    """Return the CPU time that a process has used, in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 
 
 async def load(workload: str, address: str, port: int, connections: int, seconds: float, pid: int) -> list[float]:
-    """Run the load; return the rate in frames a second, the server's microseconds for a frame, how busy it was."""
+    """Run the load. Return the frames per second, and the server's CPU microseconds per frame and utilization."""
     loop = asyncio.get_running_loop()
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -223,7 +230,7 @@ async def load(workload: str, address: str, port: int, connections: int, seconds
 
 
 def measure(name: str, workload: str, connections: int, seconds: float, directory: str) -> list[float]:
-    """Start a server, load it, stop it; return what ``load`` returns."""
+    """Run one round against a new server, and return the result of ``load``."""
     address = f"{directory}/{name}" if workload == "unix-1" else directory
     server = subprocess.Popen(
         [sys.executable, "-W", "ignore", __file__, "--serve", name, workload, address],
@@ -247,7 +254,7 @@ def measure(name: str, workload: str, connections: int, seconds: float, director
 
 
 def make_certificate(directory: str) -> None:
-    """Write a key and a certificate signed with it."""
+    """Write a key and a self-signed certificate."""
     subprocess.run(
         [
             *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"),
@@ -259,7 +266,7 @@ def make_certificate(directory: str) -> None:
 
 
 def main() -> None:
-    """Run as the command line says, and print a table."""
+    """Run the benchmark and print a table, or act as the server if given ``--serve``."""
     if sys.argv[1:2] == ["--serve"]:
         serve(*sys.argv[2:])
         return

@@ -19,7 +19,7 @@ WIDTH = 120
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A table in Markdown."""
+    """Return a Markdown table."""
     lines = ["| " + " | ".join(head) + " |", "|" + "---|" * len(head)]
     return "\n".join([*lines, *("| " + " | ".join(row) + " |" for row in rows)])
 
@@ -40,7 +40,7 @@ def write(part: str, *blocks: str) -> None:
 
 
 def machine() -> str:
-    """Processor, cores, kernel, Python."""
+    """Describe the CPU, the number of cores, the kernel and the Python build."""
     model = "?"
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):
@@ -50,6 +50,6 @@ def machine() -> str:
 
 
 def busy_share() -> tuple[int, int]:
-    """Ticks that all cores were busy, and all their ticks, since the machine started."""
+    """Return the busy ticks and the total ticks of all cores since boot."""
     ticks = [int(each) for each in Path("/proc/stat").read_text().splitlines()[0].split()[1:]]
     return sum(ticks) - ticks[3] - ticks[4], sum(ticks)

@@ -1,19 +1,17 @@
-"""The stores beside bare SQLite group commit, in the same run, on the same disk.
+"""Compares relay's stores with bare SQLite group commit, in the same run and on the same disk.
 
     python bench/store.py [--rounds 7] [--commits 150] [--directory .] [--body-bytes 200]
 
-For batches of 1, 16, 128 and 1000 publications each round runs, in turn:
+For batches of 1, 16, 128 and 1000 publications, each round runs these variants in turn:
 
-==========  =========================================================================================================
-bare        BEGIN, executemany of an INSERT into a table of a rowid and a blob, COMMIT; WAL, synchronous=FULL: the floor
-writer      the store's transaction in one thread
-threads     the same through the writer thread, one batch outstanding: submit, commit, complete in the "loop"
-single      batches of one publication, as many of them outstanding as the batch is large: group commit joins them
-==========  =========================================================================================================
+- bare: the baseline. It inserts blobs with one executemany per transaction, in WAL mode with synchronous=FULL.
+- writer: the store's transaction, run in the calling thread.
+- threads: the same through the writer thread, with one batch in flight. It includes the completion callback.
+- single: one publication per submission, with a batch's worth in flight, so that group commit merges them.
 
-Printed are the median rate of all rounds, the smallest and largest, the median time of a commit, and the ratio to
-``bare`` at the same batch size. Then one line each for: queues (put, deliver, acknowledge), reading 10 000 publications
-in pages, the start with 100 000 queues of one message each, and the store in memory.
+It prints the median and range of the rate, the median commit time, and the ratio to ``bare`` at the same batch size.
+One line each follows for queues (put, deliver, acknowledge), reading 10,000 publications in pages, starting with
+100,000 queues of one message each, and the in-memory store.
 """
 
 from __future__ import annotations
@@ -60,29 +58,29 @@ print(len(states), round(took, 2), int(peak.split()[1]) // 1024)
 
 
 def now_ms() -> int:
-    """The clock of the stores."""
+    """Return the Unix time in milliseconds, as the stores' clock."""
     return int(time.time() * 1000)
 
 
 class Loop:
-    """What stands for the reactor: calls from threads, run by whoever waits."""
+    """A stand-in for the reactor, which queues calls from other threads until ``run`` executes them."""
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[tuple[Callable[..., object], tuple[Any, ...]]] = SimpleQueue()
 
     def call(self, function: Callable[..., object], *arguments: Any) -> None:
-        """``reactor.callFromThread``."""
+        """Queue a call, like ``reactor.callFromThread``."""
         self._calls.put((function, arguments))
 
     def run(self, until: Callable[[], bool]) -> None:
-        """Run calls until ``until()``."""
+        """Run queued calls until ``until()`` is true."""
         while not until():
             function, arguments = self._calls.get()
             function(*arguments)
 
 
 class Bench:
-    """The four ways of storing, each with a file of its own."""
+    """The four variants. ``threads`` and ``single`` share a database file, and the others have one each."""
 
     def __init__(self, directory: str, body_bytes: int) -> None:
         self.body = os.urandom(body_bytes)
@@ -104,7 +102,7 @@ class Bench:
         return store
 
     def close(self) -> None:
-        """End the threads."""
+        """Close the databases, and stop the threads."""
         self.bare_file.close()
         self.plain.stop()
         stopped = []
@@ -112,12 +110,12 @@ class Bench:
         self.loop.run(lambda: bool(stopped))
 
     def batch(self, size: int) -> list[HistoryAppend]:
-        """Publications to ten channels."""
+        """Return ``size`` publications, spread over ten channels."""
         at_ms = now_ms()
         return [HistoryAppend("default", f"c{n % 10}", self.body, at_ms, RETENTION) for n in range(size)]
 
     def bare(self, size: int, commits: int) -> list[float]:
-        """Seconds of each commit."""
+        """Return the duration of each commit with bare SQLite."""
         execute = self.bare_file.execute
         times = []
         for _ in range(commits):
@@ -130,7 +128,7 @@ class Bench:
         return times
 
     def writer(self, size: int, commits: int) -> list[float]:
-        """As above."""
+        """Return the duration of each commit with the store's writer in this thread."""
         times = []
         done: list[Any] = []
         for n in range(commits):
@@ -147,7 +145,7 @@ class Bench:
         return times
 
     def threads(self, size: int, commits: int) -> list[float]:
-        """As above."""
+        """Return the duration of each commit through the writer thread."""
         times = []
         for _ in range(commits):
             batch = self.batch(size)
@@ -160,7 +158,8 @@ class Bench:
         return times
 
     def single(self, size: int, commits: int) -> list[float]:
-        """The time of ``size`` publications, as often as there would be commits."""
+        """Submit publications one by one with ``size`` in flight. Return the mean time per ``size``, once per commit.
+        """
         batches = [[each] for each in self.batch(size * commits)]
         answers: list[Any] = []
         submitted = 0
@@ -170,7 +169,7 @@ class Bench:
                 self.threaded.history.append(batches[submitted], answers.append)
                 submitted += 1
             seen = len(answers)
-            self.loop.run(lambda seen=seen: len(answers) > seen)  # type: ignore[misc]  # as above
+            self.loop.run(lambda seen=seen: len(answers) > seen)  # type: ignore[misc]  # untyped default
         assert not [each for each in batches if each[0].error]
         took = perf_counter() - began
         self.threaded.tick()
@@ -178,7 +177,7 @@ class Bench:
 
 
 def queues(bench: Bench, messages: int, size: int) -> float:
-    """Messages a second that are put, given to somebody and acknowledged, ``size`` at a time, both kinds at once."""
+    """Return the messages per second that are enqueued and acknowledged, in overlapping batches of ``size``."""
     store = bench.threaded
     left = messages
     open_batches = 0
@@ -207,14 +206,14 @@ def queues(bench: Bench, messages: int, size: int) -> float:
 
 
 def reading(bench: Bench, page: int) -> float:
-    """Milliseconds for 10 000 publications in pages."""
+    """Return the milliseconds that it takes to read 10,000 publications in pages of ``page``."""
     store = bench.threaded
     found = 0
     for _ in range(10):
         done: list[Any] = []
         batch = [HistoryAppend("default", "long", bench.body, now_ms(), Retention()) for _ in range(1000)]
         store.history.append(batch, done.append)
-        bench.loop.run(lambda done=done: bool(done))  # type: ignore[misc]  # as above
+        bench.loop.run(lambda done=done: bool(done))  # type: ignore[misc]  # untyped default
     ended = False
 
     def took(answer: Any) -> None:
@@ -233,7 +232,7 @@ def reading(bench: Bench, page: int) -> float:
 
 
 def start(directory: str) -> str:
-    """Open a store with many queues, in a process of its own."""
+    """Measure opening a store with many queues in a new process, and return a line for the report."""
     path = os.path.join(directory, "queues.db")
     store = Bench._store(path)
     for place in range(0, QUEUES, 10_000):
@@ -247,7 +246,7 @@ def start(directory: str) -> str:
 
 
 def memory(body: bytes) -> float:
-    """Microseconds of CPU for a publication that is stored in memory, in a channel that is trimmed."""
+    """Return the CPU microseconds per publication for the in-memory store, with channels that are being trimmed."""
     store = MemoryStore(Store(), now_ms, os.urandom)
     retention = Retention(1000, 10_000_000, 60_000)
     best = 9e9
@@ -265,7 +264,6 @@ def _nothing(_: object) -> None:
 
 
 def main() -> None:
-    """See the module."""
     shorten_switch_interval()  # as in a node
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=7)

@@ -1,6 +1,6 @@
-"""What ``bench/compare`` must find, and the tables that say whether it has."""
+"""The targets for the plain case of ``bench/compare``, and the tables that show whether they are met."""
 
-# ruff: noqa: RUF001 - signs that belong into a table
+# ruff: noqa: RUF001 - the tables use typographic symbols
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from relay.bench.load import Result
 from relay.bench.measurement import Measurement
 
 Figures = dict[str, dict[str, list[Result]]]
-"""By row and server, a result for each round."""
+"""The result of each round, by row and server."""
 Durable = tuple[Measurement, Measurement]
-"""Beside bare SQLite: many publishers, and one."""
+"""The comparisons with bare SQLite for many publishers and for one."""
 
 AHEAD = (
     ("fan-out, TCP", "fan-out", "relay", "nats", 1.4, 1.8),
@@ -27,7 +27,7 @@ AHEAD = (
     ("call to a handler", "echo", "relay", "bare", 0.8, 0.9),
     ("durable publication", "stored", "relay", "jetstream", 0.7, 1.0),
 )
-"""What, row, server, the one beside it, and the ratios of messages for a second of processor time: must, aim."""
+"""Each entry has a title, row, server and baseline, and the required and desired ratio of messages per CPU second."""
 DURABLE_PER_S = (60_000, 100_000)
 IDLE_KIB = (4.2, 3.0)
 BASES = {"nats": "nats-server", "bare": "a bare echo", "jetstream": "JetStream"}
@@ -42,50 +42,50 @@ FURTHER = (
     ("calls, WAMP over WebSocket, against crossbar", "rpc", "relay-wamp-ws", "crossbar-ws", 5.0),
     ("sessions accepted with a JWT against Autobahn's handshake", "sessions", "relay-jwt", "autobahn", 0.8),
 )
-"""As ``AHEAD``, without an aim; also by the clock."""
+"""Like ``AHEAD``, but without a desired ratio. These are also judged by wall-clock rate."""
 
 
 def short(value: float) -> str:
-    """Three digits."""
+    """Format a number with three significant digits, or with four and a "k" if it is in the thousands."""
     if value >= 999.5:
         return f"{value / 1000:.4g} k"
     return f"{value:.3g}"
 
 
 def middle(values: list[float]) -> str:
-    """Median (smallest to largest)."""
+    """Format the median and range of ``values``."""
     return f"{short(statistics.median(values))} ({short(min(values))}–{short(max(values))})"
 
 
 def ratios(results: list[Result], base: list[Result], value: Callable[[Result], float]) -> list[float]:
-    """``value`` of each round, divided by that of ``base`` in the same round."""
+    """Return ``value`` of each round, divided by that of ``base`` in the same round."""
     return [value(mine) / value(theirs) for mine, theirs in zip(results, base, strict=False) if value(theirs)]
 
 
 def rate(result: Result) -> float:
-    """By wall clock."""
+    """Return the wall-clock rate."""
     return result.rate
 
 
 def per_core(result: Result) -> float:
-    """Deliveries a second if the core had been the server's alone: 1 / processor time of one."""
+    """Return the deliveries per CPU second, which is the rate that the server would reach on a dedicated core."""
     return 1e6 / result.cpu_us if result.cpu_us else 0.0
 
 
 def p(name: str) -> Callable[[Result], float]:
-    """A percentile."""
+    """Return a function that reads the latency percentile ``name`` from a result."""
     return lambda result: result.latency_us[name]
 
 
 def judged(values: list[float], must: float, aim: float) -> str:
-    """By the median; where the aim is below the must, less is better."""
+    """Return the verdict on the median. If ``aim`` is below ``must``, lower values are better."""
     sign = 1 if aim > must else -1
     value = sign * statistics.median(values)
     return "met, and the aim" if value >= sign * aim else "met" if value >= sign * must else "missed"
 
 
 def ahead(figures: Figures, memory: dict[str, list[float]]) -> str:
-    """The table of relay's own protocol; what was not measured says so."""
+    """Return the table of targets for relay's own protocol, marking those that were not measured."""
     lines = []
 
     def line(what: str, values: list[float], unit: str, must: float, aim: float) -> None:
@@ -102,7 +102,7 @@ def ahead(figures: Figures, memory: dict[str, list[float]]) -> str:
 
 
 def verdict(wall: float, cpu: float, target: float) -> str:
-    """Met or missed, by both readings."""
+    """Return the verdict on a target by both wall-clock time and CPU time."""
     if wall >= target and cpu >= target:
         return "met"
     if cpu >= target:
@@ -113,7 +113,7 @@ def verdict(wall: float, cpu: float, target: float) -> str:
 def further(
     figures: Figures, memory: dict[str, list[float]], start: list[float], stored: Durable | None
 ) -> Iterator[tuple[str, str, str, str]]:
-    """The other figures, as far as they were measured: what, target, measured, met or missed."""
+    """Yield the title, target, measurement and verdict for each of the other targets that was measured."""
     for what, row, name, base, target in FURTHER:
         mine, theirs = (figures.get(row, {}).get(each) for each in (name, base))
         if mine and theirs:

@@ -1,9 +1,12 @@
-"""What a frame over UDP takes of a core: ``python bench/udp_speed.py [--seconds 1] [--rounds 3] [--profile]``.
+"""Measures the server's CPU time per frame over UDP.
 
-relay's UDP port with the reading and the writing of its socket, and what a node has between port and core (peer,
-stream, dialect, outbox), in this process; so are the clients, which use the same link. Each of 50 clients has a socket
-of its own and sends or gets 16 frames of 128 bytes a turn. A row is the processor time of the server's side for one
-frame, in microseconds, the median of the rounds with the smallest and largest, and what a core of its own makes of it.
+    python bench/udp_speed.py [--seconds 1] [--rounds 3] [--profile]
+
+The measurement covers relay's UDP port, its socket reads and writes, and the layers between the port and the core
+(peer, stream, protocol adapter and outbox). The clients run in the same process and use the same link implementation.
+Each of the 50 clients has its own socket, and sends or receives 16 frames of 128 bytes per reactor iteration.
+
+Each row gives the median and range of the microseconds per frame, and the resulting rate on a dedicated core.
 """
 
 from __future__ import annotations
@@ -39,24 +42,24 @@ NODE: Final = bytes(range(32))
 
 
 class Turns(Clock):
-    """A clock that is the real one, and a reactor that reads and ends its turns when it is told."""
+    """A fake reactor that follows real time, and whose reads and iterations are driven by the caller."""
 
     def __init__(self) -> None:
         super().__init__()
         self.ending: list[Callable[[], None]] = []
 
     def callAtTurnEnd(self, function: Callable[[], None]) -> None:  # noqa: N802 - relay's reactor has it
-        """Keep."""
+        """Queue ``function`` for the next call of ``end``."""
         self.ending.append(function)
 
     def addReader(self, reader: Any) -> None:  # noqa: N802 - Twisted's name
-        """It is read from by hand."""
+        """Do nothing, because the benchmark calls ``doRead`` itself."""
 
     def removeReader(self, reader: Any) -> None:  # noqa: N802 - Twisted's name
-        """Nor any more."""
+        """Do nothing, because readers are not tracked."""
 
     def end(self) -> None:
-        """The end of a turn."""
+        """End a reactor iteration by running the queued calls."""
         while self.ending:
             calls, self.ending = self.ending, []
             for function in calls:
@@ -64,7 +67,7 @@ class Turns(Clock):
 
 
 class World:
-    """A port on a real socket, and the gate behind it, which counts."""
+    """A UDP port on a real socket, its clients, and a stub core that counts the received frames."""
 
     def __init__(self, secure: bool) -> None:
         self.got = 0
@@ -84,7 +87,7 @@ class World:
         self.got += 1
 
     def turn(self) -> None:
-        """Read all that is there, and answer it."""
+        """Run one reactor iteration: read the waiting datagrams, and send the responses."""
         for _ in range(4):
             self.socket.doRead()
         self.reactor.end()
@@ -94,12 +97,12 @@ class World:
 
     @property
     def peers(self) -> list[Any]:
-        """Those that the core knows."""
+        """The peers that are connected to the core."""
         return [connection.peer for connection in self.door.gate.connections]
 
 
 class Client:
-    """The other side of one connection, on a socket of its own."""
+    """The client side of one connection, with its own socket."""
 
     def __init__(self, world: World, secure: bool) -> None:
         self.got = 0
@@ -127,12 +130,12 @@ class Client:
             world.turn()
 
     def flush(self) -> None:
-        """Send what is to be sent."""
+        """Send the pending datagrams."""
         for content in self.link.transmit(time.monotonic()):
             self.socket.send(self.head + (content if self.sealer is None else self.sealer.seal(content, self.head)))
 
     def hear(self) -> None:
-        """Take what came, and acknowledge it."""
+        """Receive and acknowledge the waiting datagrams."""
         while True:
             try:
                 datagram = self.socket.recv(2048)
@@ -147,12 +150,12 @@ class Client:
 
 
 def measure(secure: bool, out: bool, loose: bool, seconds: float, profile: cProfile.Profile | None) -> float:
-    """The server's microseconds for one frame."""
+    """Return the server's CPU microseconds per frame."""
     world = World(secure)
     flags = kinds.UNRELIABLE if loose else 0
     message = Message(kinds.EVENT if out else kinds.PUBLISH, "room.1", bytes(BODY_BYTES), kinds.RAW, flags)
     frame, stream = encode_frame(message), encode_stream(message)
-    for client in world.clients:  # the peer is met with its first frame
+    for client in world.clients:  # the server creates a peer when its first frame arrives
         client.link.send(frame)
         client.flush()
     world.turn()
@@ -191,7 +194,6 @@ def measure(secure: bool, out: bool, loose: bool, seconds: float, profile: cProf
 
 
 def main() -> None:
-    """The command."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=1.0)
     parser.add_argument("--rounds", type=int, default=3)

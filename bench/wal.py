@@ -1,20 +1,18 @@
-"""The write-ahead log beside a bare loop and beside SQLite, in the same run, on the same disk.
+"""Compares the write-ahead log with a bare write loop and with SQLite, in the same run and on the same disk.
 
     python bench/wal.py [--rounds 7] [--batches 400] [--directory .] [--entry-bytes 256]
 
-For batches of 1, 16 and 128 entries each round runs, in turn:
+For batches of 1, 16 and 128 entries, each round runs these variants in turn:
 
-==========  =========================================================================================================
-bare        one pwrite of as many bytes as the log would write and one fdatasync, into a pre-zeroed file: the floor
-log         submit and run_once in one thread: encode, write, fdatasync, hint, storage
-threads     the same with the writer thread, one submission outstanding: two changes of thread more
-piped       with the writer thread, 16 submissions outstanding: group commit joins what waits
-sqlite      one INSERT per entry, one COMMIT per batch; journal_mode=WAL, synchronous=FULL (fdatasync per commit)
-==========  =========================================================================================================
+- bare: the baseline. One pwrite of as many bytes as the log would write, and one fdatasync, to a pre-zeroed file.
+- log: submit and run_once in one thread, which covers encoding, the write, fdatasync, the hint and the storage update.
+- threads: the same with the writer thread and one submission in flight, which adds two thread switches.
+- piped: the writer thread with 16 submissions in flight, so that group commit merges them.
+- sqlite: one INSERT per entry and one COMMIT per batch, in WAL mode with synchronous=FULL (fdatasync per commit).
 
-Printed are the median rate in entries a second of all rounds, the smallest and largest, the median time of a batch,
-and the ratios to ``bare`` and ``sqlite``. Segments are made between rounds and not counted; the time that making one
-takes is printed at the end, and so is the time that recovery takes for a record.
+It prints the median and range of the entries per second, the median time of a batch, and the ratios to ``bare`` and
+``sqlite``. Segments are created between rounds and are not counted. The time to create one is printed at the end, with
+the recovery time per record.
 """
 
 from __future__ import annotations
@@ -46,7 +44,7 @@ GROUP = 1
 
 
 class Bare:
-    """The floor: what the disk does when nothing else is done."""
+    """The baseline: a plain write and sync, which shows what the disk can do."""
 
     def __init__(self, directory: str, entry_bytes: int) -> None:
         self.entry_bytes = entry_bytes
@@ -55,13 +53,13 @@ class Bare:
         self.zero()
 
     def zero(self) -> None:
-        """As a segment is made."""
+        """Fill the file with zeros, as the log does with a new segment."""
         for offset in range(0, SEGMENT_BYTES, 1 << 20):
             os.pwrite(self.fd, bytes(1 << 20), offset)
         os.fsync(self.fd)
 
     def run(self, size: int, batches: int) -> list[float]:
-        """Seconds of each batch."""
+        """Return the duration of each batch."""
         data = os.urandom(MARK_BYTES + RECORD_HEAD_BYTES + 8 + size * (RECORD_HEAD_BYTES + self.entry_bytes))
         if self.offset + batches * len(data) > SEGMENT_BYTES:
             self.zero()
@@ -77,7 +75,7 @@ class Bare:
 
 
 class Log:
-    """The log, with or without its threads."""
+    """Runs the write-ahead log, with or without its threads."""
 
     def __init__(self, directory: str, entry_bytes: int) -> None:
         self.data = os.urandom(entry_bytes)
@@ -87,14 +85,14 @@ class Log:
         self.calls: SimpleQueue[tuple[Callable[..., object], tuple[object, ...]]] = SimpleQueue()
 
     def write(self, size: int) -> GroupWrite:
-        """The next batch: entries and a hard state, as a Raft node writes them."""
+        """Return the next batch: entries and a hard state, as a Raft node writes them."""
         first = self.log.group(GROUP).tail + 1
         data = self.data
         entries = [Entry(0, 1, index, data) for index in range(first, first + size)]
         return GroupWrite(GROUP, entries, HardState(1, 1, first - 1))
 
     def run(self, size: int, batches: int) -> list[float]:
-        """Seconds of each batch, in one thread."""
+        """Return the duration of each batch, without the log's threads."""
         log = self.log
         times = []
         for _ in range(batches):
@@ -106,14 +104,14 @@ class Log:
         return times
 
     def compact(self) -> None:
-        """Between rounds: let go of what is old, have a segment ready."""
+        """Discard the old entries and prepare a new segment, between rounds."""
         self.log.submit([GroupWrite(GROUP, compact=self.log.group(GROUP).last_index())])
         while self.log.run_once():
             pass
         self.log.maintain()
 
     def run_threads(self, size: int, batches: int, outstanding: int) -> list[float]:
-        """Seconds from each submission to its completion, with so many at a time; the last is the whole run's."""
+        """Return the latency of each submission, with ``outstanding`` in flight, followed by the total duration."""
         threads = LogThreads(self.log, lambda call, *arguments: self.calls.put((call, arguments)))
         threads.start()
         times: list[float] = []
@@ -139,7 +137,7 @@ class Log:
 
 
 class Sqlite:
-    """What a store with the same promise costs."""
+    """SQLite with the same durability guarantee, for comparison."""
 
     def __init__(self, directory: str, entry_bytes: int) -> None:
         self.data = os.urandom(entry_bytes)
@@ -150,7 +148,7 @@ class Sqlite:
         self.index = 0
 
     def run(self, size: int, batches: int) -> list[float]:
-        """Seconds of each batch."""
+        """Return the duration of each batch."""
         execute, many = self.connection.execute, self.connection.executemany
         times = []
         for _ in range(batches):
@@ -194,7 +192,7 @@ def measure(directory: str, rounds: int, batches: int, entry_bytes: int) -> None
 
 
 def recovery(directory: str, entry_bytes: int) -> None:
-    """How long a segment takes to make, and a record to be read back."""
+    """Print the time to create a segment, and the time to recover a record."""
     path = os.path.join(directory, "recovery")
     log = WriteAheadLog(OsFileSystem(), path)
     start = perf_counter()
@@ -213,7 +211,7 @@ def recovery(directory: str, entry_bytes: int) -> None:
 
 
 def main() -> None:
-    """Parse the command line and measure in a directory that is removed again."""
+    """Parse the command line, and run the benchmark in a temporary directory."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--batches", type=int, default=400, help="in each round")

@@ -1,9 +1,10 @@
-"""What a frame costs on one core: ``python bench/wire.py [--repeat=N]``.
+"""Measures the cost of encoding and decoding a frame on one core: ``python bench/wire.py [--repeat=N]``.
 
-Nanoseconds per frame, the best of several rounds (others use the machine too): encoding and decoding in each form,
-64-byte and 1 KB bodies, with and without fields, amortised over a read of 64 KiB where it says so; WebSocket frames;
-patterns; records of the secure channel, without its changes of keys and handshakes. Large frames come in reads of 64
-KiB and are given in milliseconds.
+It covers both encodings with 64-byte and 1 KB bodies, with and without fields; WebSocket frames; pattern matching; and
+records of the secure channel, without key updates or handshakes.
+
+Results are in nanoseconds per frame, amortised over a 64 KiB read where the row says so. Each is the best of several
+rounds, because the host may be shared. Large frames arrive in reads of 64 KiB, and are reported in milliseconds.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ Row = tuple[str, float]
 
 
 def best(call: Callable[[], object], rounds: int, per_call: int = 1) -> float:
-    """Nanoseconds for one of the ``per_call`` things that ``call`` does, in the best of ``rounds``."""
+    """Return the nanoseconds per item in the best of ``rounds``, where each ``call`` handles ``per_call`` items."""
     start = perf_counter_ns()
     call()
     times = max(1, ROUND_NS // max(1, perf_counter_ns() - start) // 4)
@@ -48,14 +49,14 @@ def best(call: Callable[[], object], rounds: int, per_call: int = 1) -> float:
 
 
 def message(size: int, *, fields: bool = False, json: bool = False) -> Message:
-    """A publication with a body of ``size`` bytes; ``fields``: a time to live, a key and two pairs of metadata."""
+    """Return a publication with a body of ``size`` bytes. ``fields`` adds a TTL, a key and two metadata entries."""
     extra = {kinds.TTL_MS: 5000, kinds.ORDERING_KEY: "k1", kinds.METADATA: {"a": "1", "trace": "00-11-22"}}
     body = b'{"t":"%b"}' % (b"x" * (size - 8)) if json else os.urandom(size)
     return Message(kinds.PUBLISH, "room.1", body, kinds.JSON if json else kinds.RAW, 0, 7, extra if fields else None)
 
 
 def binary(rounds: int) -> list[Row]:
-    """The binary form."""
+    """Measure the binary encoding."""
     rows = []
     for size in (64, 1024):
         for fields in (False, True):
@@ -82,7 +83,7 @@ def binary(rounds: int) -> list[Row]:
 
 
 def text(rounds: int) -> list[Row]:
-    """The JSON form."""
+    """Measure the JSON encoding."""
     rows = []
     for size in (64, 1024):
         for fields in (False, True):
@@ -103,7 +104,7 @@ def text(rounds: int) -> list[Row]:
 
 
 def websocket(rounds: int) -> list[Row]:
-    """Masks, and whole reads of a server."""
+    """Measure WebSocket unmasking and encoding, and a server's handling of whole reads."""
     rows = []
     for size in (16, 64, 256, 1023, 1024, 4096, 65_536):
         payload = os.urandom(size)
@@ -125,13 +126,13 @@ def websocket(rounds: int) -> list[Row]:
 
 
 def both(machine: WebSocketMachine, dialect: Dialect, read: bytes) -> None:
-    """What a server does with a read."""
+    """Decode a read into WebSocket frames and then into messages, as a server does."""
     for _, payload in machine.receive(read):
         dialect.receive(payload)
 
 
 def names(rounds: int) -> list[Row]:
-    """The pattern table with ten thousand patterns, and the grammar."""
+    """Measure matching against 10,000 patterns, and name validation."""
     table: PatternTable[int] = PatternTable()
     for number in range(10_000):
         table.add(f"room{number}.*", number)
@@ -154,8 +155,10 @@ def names(rounds: int) -> list[Row]:
 
 
 def secure(rounds: int) -> list[Row]:
-    """Records of 128 bytes in the secure channel, as on a stream and as datagrams. Every record opens once: those to be
-    opened are sealed before the clock runs."""
+    """Measure 128-byte records of the secure channel, on a stream and as datagrams.
+
+    A record can be decrypted only once, so each round encrypts new ones before the timing starts.
+    """
     rows = []
     body = os.urandom(128)
     for suite, name in ((AES_256_GCM, "AES-256-GCM"), (CHACHA20_POLY1305, "ChaCha20")):
@@ -164,7 +167,7 @@ def secure(rounds: int) -> list[Row]:
         rows.append((f"secure stream seal, 128 B, {name}", best(partial(stream.seal, body), rounds)))
         rows.append((f"secure datagram seal, 128 B, {name}", best(partial(datagrams.seal, body, bytes(9)), rounds)))
         fastest = {"stream": float("inf"), "datagram": float("inf")}
-        for _ in range(rounds * 8):  # short ones: others use the machine
+        for _ in range(rounds * 8):  # many short rounds, because the host may be shared
             stream, datagrams = StreamSealer(suite, secret), DatagramSealer(suite, secret)
             records = [stream.seal(body) for _ in range(RECORDS)]
             opener = StreamOpener(suite, secret)
@@ -185,7 +188,7 @@ def secure(rounds: int) -> list[Row]:
 
 
 def large(rounds: int) -> list[Row]:
-    """Frames of 8 MiB in reads of 64 KiB, in nanoseconds."""
+    """Measure 8 MiB frames that arrive in reads of 64 KiB, in nanoseconds."""
     body = os.urandom(8 * 1024 * 1024)
     stream = encode_stream(Message(kinds.PUBLISH, body=body))
     masked = client_frame(BINARY, body, MASK)
@@ -200,13 +203,13 @@ def large(rounds: int) -> list[Row]:
 
 
 def feed(receive: Callable[[bytes], Sequence[object]], pieces: list[bytes]) -> None:
-    """Gives ``receive`` one thing in pieces."""
+    """Pass the pieces of one frame to ``receive``."""
     found = [each for piece in pieces for each in receive(piece)]
     assert len(found) == 1
 
 
 def main() -> None:
-    """Prints the table."""
+    """Print the table."""
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("--repeat", type=int, default=15, help="rounds, of which the best counts")
     rounds = options.parse_args().repeat

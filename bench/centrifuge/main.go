@@ -1,5 +1,5 @@
-// Command centrifuge: what centrifuge-go and a client of relay's own protocol do with one another, in JSON and protobuf.
-// Prints each behaviour that is right, then "ok", or what is wrong.
+// Centrifuge checks that centrifuge-go, in JSON and protobuf, interoperates with a client of relay's own protocol. It
+// prints each behaviour that passes and then "ok", or the first failure.
 //
 //	centrifuge ws://HOST:PORT/connection/websocket HOST:PORT TOKEN
 //

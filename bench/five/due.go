@@ -12,7 +12,7 @@ import (
 
 const dueRoute = 7
 
-// dial gives the functions that send and receive one frame.
+// dial connects, and returns functions that send and receive one frame.
 func dial(packer packet.Packer) (func([]byte), func() []byte) {
 	if *transport == "WebSocket" {
 		socket, _, err := websocket.DefaultDialer.Dial("ws://"+*peer, nil)

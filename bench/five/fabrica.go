@@ -49,7 +49,7 @@ func fabrica() {
 		all.Go(func() {
 			login := pack{Mod: 1, Obj: 1, Data: fmt.Appendf(nil, "go%d", each)}
 			expect(string(request(stream, login)) == "auth success", "the login")
-			// More than the window with which a stream begins.
+			// Send more than a stream's initial window.
 			for range 40 {
 				reverses(func(number int, body []byte) []byte {
 					return request(stream, pack{Mod: 3, Seq: 7, Obj: 1, Index: int32(number), Data: body})

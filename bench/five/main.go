@@ -1,10 +1,11 @@
-// Clients of due and Fabrica, made of those of their own modules that can be had, for relay.test.interop.compat.with_go.
+// Five has due and Fabrica clients for relay.test.interop.compat.with_go. They are built from those of the projects'
+// own modules that are available.
 //
 //	five due     -peer HOST:PORT -transport TCP|WebSocket|KCP [-little] [-route 2] [-seq 2]
 //	five fabrica -peer HOST:PORT
 //
-// due: due's own packer, on the libraries that its transports use. fabrica: kcp-go and smux, set as Fabrica's dialer
-// sets them. Each has bodies reversed by a procedure, and prints "ok" as its last line.
+// The due client uses due's own packer, on the libraries that its transports use. The Fabrica client uses kcp-go and
+// smux, configured as in Fabrica's dialer. Each calls a procedure that reverses bodies, and finally prints "ok".
 package main
 
 import (
@@ -42,7 +43,7 @@ func expect(right bool, what string) {
 	}
 }
 
-// reverses has bodies of several sizes reversed by ask.
+// reverses checks that ask reverses bodies of several sizes.
 func reverses(ask func(number int, body []byte) []byte) {
 	for number, size := range []int{0, 1, 128, 1400, 5000} {
 		body := make([]byte, size)

@@ -4,7 +4,7 @@ package main
 
 import "github.com/xtaci/kcp-go/v5"
 
-// gcm is AES-GCM, which kcp-go has since it needs Go 1.24.
+// gcm returns an AES-GCM cipher. Only the versions of kcp-go that need Go 1.24 have it.
 func gcm(key []byte) (kcp.BlockCrypt, error) {
 	return kcp.NewAESGCMCrypt(key)
 }

@@ -1,9 +1,9 @@
-// Peers for relay's KCP made of xtaci/kcp-go and xtaci/smux: an echo server and clients that check or measure.
+// Kcp has peers for relay's KCP, built on xtaci/kcp-go and xtaci/smux: servers, and clients that check or measure.
 //
-//	kcp serve  -listen 127.0.0.1:0 [-smux N]                     prints "listening ADDRESS"; echoes all it gets
-//	kcp echo   -peer ADDRESS -bytes N [-smux N -streams M]       sends N bytes, wants them back; prints JSON
-//	kcp load   -peer ADDRESS -sessions N -payload B -depth D -seconds S   echoes in flight; prints JSON
-//	kcp sink   -listen ... | flood -peer ... -seconds S          one way
+//	kcp serve  -listen 127.0.0.1:0 [-smux N]                     prints "listening ADDRESS"; echoes all data
+//	kcp echo   -peer ADDRESS -bytes N [-smux N -streams M]       checks the echo of N bytes; prints JSON
+//	kcp load   -peer ADDRESS -sessions N -payload B -depth D -seconds S   measures echoes; prints JSON
+//	kcp sink   -listen ... | flood -peer ... -seconds S          measures one-way throughput
 //
 // Common: -cipher NAME -key 64 HEX DIGITS -data K -parity M -mtu N -window N -nodelay -loss PERCENT (of what is sent).
 package main
@@ -50,7 +50,7 @@ var (
 	joined   = flag.Bool("stream", true, "stream mode")
 )
 
-// lossy leaves out datagrams that are sent.
+// lossy drops a percentage of the outgoing datagrams.
 type lossy struct {
 	net.PacketConn
 	percent int

@@ -10,30 +10,30 @@ import (
 	"time"
 )
 
-// What a server told us, in whatever protocol.
+// eventKind classifies a message from the server, independently of the protocol.
 type eventKind int
 
 const (
-	nothing   eventKind = iota // to be ignored, or only something to answer
+	nothing   eventKind = iota // needs no handling, apart from sending any answer
 	ready                      // the session is open
-	ack                        // a subscription or registration is made
-	delivery                   // a publication or push; body
-	request                    // somebody calls our procedure; body, and seq or replyTo
-	response                   // an answer to our call; seq, body
+	ack                        // a subscription or registration is confirmed
+	delivery                   // a publication or push; sets body
+	request                    // a call to our procedure; sets body, and seq or replyTo
+	response                   // a reply to our call; sets seq and body
 	confirmed                  // a publication or push that asked for it is acknowledged
-	failure                    // the server refused something; body says what
+	failure                    // the server rejected something; body describes it
 )
 
 type event struct {
 	kind    eventKind
 	seq     uint32
 	body    []byte // valid until the next event
-	replyTo []byte // likewise
-	answer  []byte // to be sent back at once: pongs and steps of a handshake
-	joined  bool   // the answer can wait for what else is sent behind this read
+	replyTo []byte // valid until the next event
+	answer  []byte // bytes to send back at once, such as a pong or a handshake step
+	joined  bool   // the answer can be batched with the other output of this read
 }
 
-// A dialect turns what a workload wants into bytes, and bytes into events. All methods append to dst.
+// A dialect encodes a workload's requests and decodes events. Each encoding method appends to dst.
 type dialect interface {
 	open(dst []byte, user string) []byte // the first bytes on a new connection
 	subscribe(dst []byte, channel string) []byte
@@ -42,11 +42,11 @@ type dialect interface {
 	push(dst []byte, user string, body []byte) []byte
 	call(dst []byte, procedure string, seq uint32, body []byte) []byte
 	reply(dst []byte, to *event, body []byte) []byte
-	// parse reads one event from data and returns the bytes used; 0: more is needed.
+	// parse reads one event from data, and returns the number of bytes consumed, or 0 if it needs more.
 	parse(data []byte, ev *event) (int, error)
 }
 
-// A connection: blocking reads in one goroutine; writes from any.
+// A conn is a client connection. One goroutine reads from it, and any may write.
 type conn struct {
 	net     net.Conn
 	speak   dialect
@@ -119,7 +119,7 @@ func (r *run) dial(address string, who login, number int) (*conn, error) {
 	return c, nil
 }
 
-// send writes at once; safe for any number of goroutines.
+// send writes data immediately. It is safe for concurrent use.
 func (c *conn) send(data []byte) error {
 	if c.gate != nil && !c.leaving.Load() {
 		c.gate.wait()
@@ -140,7 +140,7 @@ func (c *conn) abort() {
 	c.socket.Close()
 }
 
-// await reads until an event of that kind came; before the workload begins.
+// await reads until an event of the given kind arrives. It is only used before the workload begins.
 func (c *conn) await(kind eventKind) (*event, error) {
 	c.net.SetReadDeadline(time.Now().Add(20 * time.Second))
 	defer c.net.SetReadDeadline(time.Time{})
@@ -165,7 +165,7 @@ func (c *conn) await(kind eventKind) (*event, error) {
 	}
 }
 
-// ask sends something that is acknowledged, and waits for that.
+// ask sends a request and waits for its acknowledgement.
 func (c *conn) ask(data []byte) error {
 	if err := c.send(data); err != nil {
 		return err
@@ -189,7 +189,7 @@ func (c *conn) next(ev *event) (int, error) {
 	return n, err
 }
 
-// fill reads once; what is not parsed yet moves to the front, and a buffer that was full grows.
+// fill reads from the socket once. It moves unparsed data to the front, and grows a buffer that was full.
 func (c *conn) fill() error {
 	if c.buffer == nil {
 		c.buffer = make([]byte, bufferBytes)
@@ -216,8 +216,8 @@ func (c *conn) fill() error {
 	return err
 }
 
-// run calls handle for each event until the connection ends; what handle appended to c.out is sent when everything
-// that one read brought is handled. after (may be nil) is called then too, with the number of events.
+// run calls handle for each event until the connection ends. Once the events from one read are handled, it sends what
+// handle appended to c.out, and calls after (which may be nil) with the number of events.
 func (c *conn) run(handle func(*conn, *event), after func(*conn, int)) error {
 	var ev event
 	for {
@@ -230,7 +230,7 @@ func (c *conn) run(handle func(*conn, *event), after func(*conn, int)) error {
 	}
 }
 
-// digest is what run does with one read.
+// digest handles the events from one read, as described for run.
 func (c *conn) digest(ev *event, handle func(*conn, *event), after func(*conn, int)) error {
 	count := 0
 	for {

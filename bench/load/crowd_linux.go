@@ -11,10 +11,10 @@ import (
 	"unsafe"
 )
 
-// A crowd: many connections that each get little, read by one goroutine into one buffer. A goroutine for each costs
-// two reads for a message, and a stack and a buffer that have left the processor's caches since the last one.
+// A crowd reads many low-traffic connections with one goroutine and one buffer. A goroutine per connection would cost
+// two reads per message, and its stack and buffer would leave the CPU cache between messages.
 //
-// Its system calls never block, and are raw: the runtime's monitor wakes up every 20 µs after any other.
+// Its system calls never block. They are raw because any other kind makes the runtime's monitor wake up every 20 µs.
 type crowd struct {
 	run     *run
 	handle  func(*conn, *event)
@@ -26,7 +26,7 @@ type crowd struct {
 	fetched int // so that fetch is not optimised away
 }
 
-// crowd gives a function that serves a connection as serve does, and returns at once.
+// crowd returns a function that, like serve, starts reading from a connection and returns at once.
 func (r *run) crowd(handle func(*conn, *event)) (func(*conn) error, error) {
 	epoll, err := syscall.EpollCreate1(syscall.EPOLL_CLOEXEC)
 	if err == nil {
@@ -45,7 +45,7 @@ func (r *run) crowd(handle func(*conn, *event)) (func(*conn) error, error) {
 	return all.add, nil
 }
 
-// add takes the socket from the runtime, which would be woken for each message, too.
+// add removes the socket from the runtime's poller, which would otherwise also wake up for each message.
 func (all *crowd) add(c *conn) error {
 	raw, err := c.net.(syscall.Conn).SyscallConn()
 	if err != nil {
@@ -67,7 +67,7 @@ func (all *crowd) add(c *conn) error {
 	return syscall.EpollCtl(all.epoll, syscall.EPOLL_CTL_ADD, fd, &syscall.EpollEvent{Events: syscall.EPOLLIN, Fd: int32(fd)})
 }
 
-// drain reads until no connection has anything.
+// drain reads until no connection has data waiting.
 func (all *crowd) drain() {
 	var ready [256]syscall.EpollEvent
 	for {
@@ -90,11 +90,11 @@ func (all *crowd) drain() {
 			}
 		}
 		all.lock.Unlock()
-		runtime.Gosched() // the publisher keeps its times
+		runtime.Gosched() // let the publisher keep to its schedule
 	}
 }
 
-// fetch brings a connection into the cache. Without system calls between them, the waits for several overlap.
+// fetch prefetches a connection into the CPU cache. With no system calls in between, several cache misses overlap.
 func (all *crowd) fetch(c *conn) {
 	all.fetched += c.have + len(c.out)
 	if stream, is := c.speak.(*relayStream); is && stream.books == nil {
@@ -102,7 +102,7 @@ func (all *crowd) fetch(c *conn) {
 	}
 }
 
-// read reads once; a connection keeps only the beginning of a frame that is not whole.
+// read reads from a connection once. Afterwards, the connection buffers only an incomplete frame.
 func (all *crowd) read(fd int, c *conn) error {
 	if c.have-c.at >= len(all.buffer) {
 		all.buffer = make([]byte, 2*(c.have-c.at))
@@ -125,7 +125,7 @@ func (all *crowd) read(fd int, c *conn) error {
 	return err
 }
 
-// A socket of a crowd. Only pongs are written to it, for which the kernel has room.
+// A socket is a crowd's connection. Only pongs are written to it, and they always fit into the kernel's buffer.
 type socket struct {
 	net.Conn
 	fd int

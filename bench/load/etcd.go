@@ -14,8 +14,8 @@ import (
 	"time"
 )
 
-// etcd: the same writes to etcd's gRPC service. A unary call is a POST over HTTP/2 without TLS, its message and its
-// answer protobuf behind five bytes: a flag and the length.
+// The etcd workload sends the writes of the put workload to etcd's gRPC service. A unary call is a POST over cleartext
+// HTTP/2. Its request and response are protobuf messages with a five-byte prefix: a flag and the length.
 
 func etcdPut(key string, value []byte) []byte {
 	message := append([]byte{0x0a}, binary.AppendUvarint(nil, uint64(len(key)))...)

@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 )
 
-// A histogram of durations in nanoseconds with logarithmic buckets: 64 in each power of two, so that a value is known
-// to 1.6 %. Safe for any number of goroutines; the counts are exact, a percentile is the upper end of its bucket.
+// A histogram counts durations in nanoseconds. It has 64 buckets per power of two, for a precision of 1.6%, and is safe
+// for concurrent use. The counts are exact, and a percentile is the upper bound of its bucket.
 type histogram struct {
 	buckets [64 * 64]uint64
 	max     uint64
@@ -51,8 +51,8 @@ func (h *histogram) reset() {
 	atomic.StoreUint64(&h.max, 0)
 }
 
-// sparse is the histogram as JSON wants it: upper end of the bucket in nanoseconds to count, so that the results of
-// several processes can be added.
+// sparse returns the non-empty buckets for JSON, as counts by upper bound in nanoseconds, so that the results of
+// several processes can be added up.
 func (h *histogram) sparse() map[string]uint64 {
 	found := map[string]uint64{}
 	for i := range h.buckets {
@@ -63,7 +63,7 @@ func (h *histogram) sparse() map[string]uint64 {
 	return found
 }
 
-// percentile gives the value in nanoseconds below which the part q (0 to 1) of all values lies.
+// percentile returns the duration in nanoseconds at the quantile q, from 0 to 1.
 func (h *histogram) percentile(q float64) uint64 {
 	var total, seen uint64
 	for i := range h.buckets {

@@ -73,7 +73,7 @@ var dialects = map[string]func(options) dialect{
 	"topics":         func(options) dialect { return topics{} },
 }
 
-// Only the handshake of a WebSocket: nothing is sent after it.
+// handshakeOnly performs the WebSocket handshake, and sends nothing after it.
 type handshakeOnly struct{ relayMessages }
 
 func (h handshakeOnly) open(dst []byte, user string) []byte       { return nil }

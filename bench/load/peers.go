@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 )
 
-// NATS, the client protocol in text. A subscription is acknowledged by the PONG to a PING sent behind it.
+// nats is the NATS client protocol. A subscription is confirmed by the PONG for a PING that is sent after it.
 type nats struct {
 	options
 	pongs int
@@ -62,7 +62,7 @@ func (n *nats) call(dst []byte, procedure string, seq uint32, body []byte) []byt
 	return natsPub(dst, procedure, n.inbox, body)
 }
 
-// store: a stream of JetStream takes the subject, and answers.
+// store publishes to a subject that a JetStream stream stores, and asks for an acknowledgement.
 func (n *nats) store(dst []byte, channel string, seq uint32, body []byte) []byte {
 	return natsPub(dst, channel, n.inbox, body)
 }
@@ -91,7 +91,7 @@ func (n *nats) parse(data []byte, ev *event) (int, error) {
 		ev.body = data[end : end+size]
 		ev.kind = delivery
 		rest := line[4:last]
-		rest = rest[bytes.IndexByte(rest, ' ')+1:] // sid, and where to answer
+		rest = rest[bytes.IndexByte(rest, ' ')+1:] // the sid and the reply subject
 		switch rest[0] {
 		case '8':
 			ev.kind = response
@@ -258,7 +258,7 @@ func (w *wamp) publish(dst []byte, channel string, body []byte) []byte {
 	return w.frame(dst, `[16,1,{},"%s",["%s"]]`, channel, body)
 }
 
-// push is a publication to a topic that only the user subscribes to: WAMP has no messages to one session.
+// push publishes to a topic that only the user subscribes to, because WAMP has no direct messages.
 func (w *wamp) push(dst []byte, user string, body []byte) []byte {
 	return w.publish(dst, "bench.user."+user, body)
 }
@@ -325,7 +325,7 @@ func number(text []byte, at int) (value, next int) {
 	return value, at
 }
 
-// Socket.IO 5 over Engine.IO 4 on a WebSocket; the server script of bench/peers knows these events.
+// socketIO is Socket.IO 5 over Engine.IO 4 on a WebSocket, with the events of bench/peers/socketio_server.js.
 type socketIO struct{}
 
 func (s socketIO) event(dst []byte, name string, values ...string) []byte {
@@ -441,7 +441,7 @@ func (c *centrifuge) message(data []byte, ev *event) error {
 	return nil
 }
 
-// Topics on a bare WebSocket, as the socketify server of bench/peers speaks them: the first byte says what it is.
+// topics is the protocol of bench/peers/topics_server.py. The first byte of a WebSocket message is the command.
 type topics struct{}
 
 func (t topics) open(dst []byte, user string) []byte { return append(append(dst, 'U'), user...) }

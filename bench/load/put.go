@@ -6,13 +6,13 @@ import (
 	"time"
 )
 
-// put: connections that together have window writes of a key in flight, each on a replicated key-value state.
+// The put workload keeps window writes to the replicated key-value store in flight, over all connections.
 
-const keys = 1000 // that are written in turn
+const keys = 1000 // the number of keys, which are written in rotation
 
 func key(number uint64) string { return "bench." + strconv.FormatUint(number%keys, 10) }
 
-// share is what connection number has of window.
+// share returns how many of the window's requests belong to the connection with this number.
 func (r *run) share(number int) int {
 	share := r.window / r.connections
 	if number < r.window%r.connections {
@@ -34,8 +34,8 @@ func (r *run) put() error {
 	return nil
 }
 
-// putOn keeps share writes of relay's $raft.put in flight on c. The place of a write in began is its number of the
-// share, in the low bits of seq; a write takes the place of the one that was answered.
+// putOn keeps share calls of $raft.put in flight on c. Each has a slot in began, whose index is encoded in its seq. A
+// new call reuses the slot of the one that was answered.
 func (r *run) putOn(c *conn, number uint64, share int) {
 	began := make([]time.Duration, share)
 	write := func(dst []byte, place int) []byte {

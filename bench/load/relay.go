@@ -7,8 +7,8 @@ import (
 	"sync/atomic"
 )
 
-// relay's binary form (docs/reference/protocol.md section 2): as messages for a WebSocket, and with lengths on a stream. With
-// bare set there is no session, and whatever comes back is taken as the answer: for a server that only echoes.
+// relayMessages is relay's binary encoding (docs/reference/protocol.md section 2), with one frame per WebSocket
+// message. If bare is set, there is no session and any frame counts as the response, for a server that only echoes.
 type relayMessages struct {
 	options
 	bare  bool
@@ -49,18 +49,19 @@ func (r relayMessages) withBody(dst []byte, kind byte, seq uint32, name string, 
 	return appendFrame(dst, kind, codec, seq, name, fields, body)
 }
 
-// What the SDKs count for a resume (docs/reference/protocol.md section 6). Only the reader of a connection touches it.
+// books has the counters that the SDKs keep for resumption (docs/reference/protocol.md section 6). Only the
+// connection's reading goroutine uses it.
 type books struct {
 	received   uint64
 	unreported int
 }
 
-// As the SDKs: half of the default of timing.resume_ack_bytes, and 30 s for a call.
+// Like the SDKs, confirm after half of the default timing.resume_ack_bytes, and give calls a deadline of 30 s.
 const reportBytes = 32768
 
 var deadline = []byte{fieldDeadline, 0, 2, 30000 >> 8, 30000 & 0xFF}
 
-// report gives the field that tells the server what has arrived.
+// report returns the field that confirms the received frames to the server.
 func (b *books) report() []byte {
 	if b == nil {
 		return nil
@@ -106,7 +107,7 @@ func (r relayMessages) open(dst []byte, user string) []byte {
 	return appendFrame(dst, kindHello, codecJSON, 0, "", nil, r.hello(user))
 }
 
-// leave: a session that can be resumed would wait for its client, with its memberships, into the next measurement.
+// leave closes a resumable session, which would otherwise keep its subscriptions into the next measurement.
 func (r relayMessages) leave(dst []byte) []byte {
 	if r.books == nil {
 		return nil
@@ -203,13 +204,13 @@ func (r relayMessages) classify(kind byte, size int, ev *event) bool {
 	return ev.joined
 }
 
-// The same on a stream: the preface once, and a length before each frame.
+// relayStream is the binary encoding on a stream: the preface, and then frames with a length prefix.
 type relayStream struct {
 	relayMessages
 	opened bool
 }
 
-// framed puts the length before what build appends.
+// framed adds a length prefix to what build appends.
 func framed(dst []byte, build func([]byte) []byte) []byte {
 	at := len(dst)
 	dst = build(append(dst, 0, 0, 0, 0))

@@ -8,7 +8,7 @@ import (
 	"net"
 )
 
-// What is spoken inside of a WebSocket: dialects whose messages are kept apart by it.
+// A messageDialect is a dialect that relies on WebSocket messages for its framing.
 type messageDialect interface {
 	open(dst []byte, user string) []byte
 	subscribe(dst []byte, channel string) []byte
@@ -21,7 +21,7 @@ type messageDialect interface {
 	parse(data []byte, ev *event) (int, error)
 }
 
-// A WebSocket's client side (RFC 6455): handshake, masked frames out, unmasked and unfragmented frames in.
+// webSocket is a WebSocket client (RFC 6455). It sends masked frames, and expects unmasked, unfragmented ones.
 type webSocket struct {
 	messageDialect
 	host, path  string
@@ -29,10 +29,11 @@ type webSocket struct {
 	upgraded    bool
 	subprotocol string
 	text        bool
-	lines       int // bytes left of a message of several lines, each an event
+	lines       int // bytes left in a multi-line message, in which each line is an event
 }
 
-// No peer may depend on what the key is; a constant one costs the generator least and the server the usual.
+// No server may depend on the value of the mask. A constant one is cheapest for the generator, and costs the server the
+// same as any other.
 var maskKey = [4]byte{0x37, 0xfa, 0x21, 0x3d}
 
 func maskedFrame(dst []byte, opcode byte, payload []byte) []byte {
@@ -191,7 +192,7 @@ func (w *webSocket) parse(data []byte, ev *event) (int, error) {
 	return end, nil
 }
 
-// line reads one line of a message that is complete and has size bytes left from at on.
+// line reads one line of a complete message, whose remaining size bytes start at data[at].
 func (w *webSocket) line(data []byte, at, size int, ev *event) (int, error) {
 	line := data[at : at+size]
 	used := size

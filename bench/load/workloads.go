@@ -12,9 +12,9 @@ import (
 	"time"
 )
 
-// A run: what was asked for, and what is counted while it goes.
+// A run holds the options and the counters of one execution of a workload.
 type run struct {
-	receivers string              // push: where they connect, if not at address
+	receivers string              // for push, the receivers' address if it differs from address
 	released  chan struct{}       // closed when paced sending may begin
 	sleep     func(time.Duration) // between two paced sends
 
@@ -54,7 +54,7 @@ func (r *run) setBody() {
 	r.body, r.stampAt = []byte(start+strings.Repeat(words, size/len(words)+1)[:size]+end), len(`{"t":"`)
 }
 
-// stamp gives a body that has a time, in hexadecimal so that every protocol can carry it as text.
+// stamp returns a body with a timestamp, in hexadecimal so that every protocol can carry it as text.
 func (r *run) stamp(dst []byte, at time.Duration) []byte {
 	const digits = "0123456789abcdef"
 	value := uint64(at)
@@ -68,7 +68,7 @@ func (r *run) stamp(dst []byte, at time.Duration) []byte {
 
 func (r *run) now() time.Duration { return time.Since(r.started) }
 
-// arrived adds the time since the stamp of body.
+// arrived records the latency since the timestamp in body.
 func (r *run) arrived(body []byte) {
 	if len(body) < r.stampAt+stampBytes {
 		return
@@ -86,12 +86,12 @@ func (r *run) fail(err error) {
 	}
 }
 
-// open makes n connections, a few at a time, and lets prepare finish each; users are named by number.
+// open opens n connections, a few at a time, and calls prepare on each. User names end in the connection's number.
 func (r *run) open(n int, user string, prepare func(*conn) error) ([]*conn, error) {
 	made := make([]*conn, n)
 	var failed atomic.Value
 	var waiting sync.WaitGroup
-	slots := make(chan struct{}, max(16, n/200)) // more at once where many come: the server takes them in batches
+	slots := make(chan struct{}, max(16, n/200)) // more at once for large n, as the server accepts in batches
 	addresses := strings.Split(r.address, ",")
 	for i := range made {
 		address := addresses[r.opened%len(addresses)]
@@ -163,12 +163,12 @@ func (r *run) serve(c *conn, handle func(*conn, *event), after func(*conn, int))
 	}()
 }
 
-// leaver: a dialect whose sessions may have to be ended; nil: not this one.
+// A leaver is a dialect whose sessions may need to be closed explicitly. leave returns nil if this one does not.
 type leaver interface {
 	leave(dst []byte) []byte
 }
 
-// leave says goodbye where that is needed, and waits until the server has heard it.
+// leave sends a goodbye frame where one is needed, and waits until the server has closed those connections.
 func (r *run) leave() {
 	var open []chan struct{}
 	r.served.Range(func(key, ended any) bool {
@@ -191,7 +191,7 @@ func (r *run) leave() {
 	}
 }
 
-// paced calls send for each intended time, rate times a second; late ones are sent at once, with their intended time.
+// paced calls send rate times per second. A late call is made at once, but is passed its intended time.
 func (r *run) paced(send func(number int, intended time.Duration)) {
 	<-r.released
 	interval := float64(time.Second) / r.rate
@@ -205,13 +205,13 @@ func (r *run) paced(send func(number int, intended time.Duration)) {
 	}
 }
 
-// sleepExactly: the runtime's timers are rounded to a millisecond when nothing else goes on.
+// sleepExactly bypasses the runtime's timers, which round to a millisecond when the process is idle.
 func sleepExactly(wait time.Duration) {
 	pause := syscall.NsecToTimespec(int64(wait))
 	syscall.Nanosleep(&pause, nil)
 }
 
-// echo: each connection has window calls in flight, or all together rate a second.
+// echo keeps window calls in flight on each connection, or sends rate calls per second in total.
 func (r *run) echo() error {
 	conns, err := r.openGated(r.connections, r.user, subscribeToReplies)
 	if err != nil {
@@ -254,7 +254,7 @@ func (r *run) check(err error) {
 	}
 }
 
-// audience opens the subscribers, each with its channels by subscribe, then one publisher.
+// audience opens the subscribers, calling subscribe on each, and then one publisher.
 func (r *run) audience(subscribe func(*conn) error) (subscribers []*conn, publisher *conn, err error) {
 	subscribers, err = r.open(r.connections, "", subscribe)
 	if err != nil {
@@ -268,10 +268,10 @@ func (r *run) audience(subscribe func(*conn) error) (subscribers []*conn, publis
 	return subscribers, publishers[0], nil
 }
 
-// sampled: of many subscribers, so many measure the latency of each message; the others only count.
+// sampled is the number of a message's subscribers that measure its latency. The others only count it.
 const sampled = 16
 
-// listen serves subscribers, of which so many members get each message.
+// listen starts reading from subscribers. Each message reaches members of them.
 func (r *run) listen(subscribers []*conn, members int, after func(*conn, int)) {
 	for i, c := range subscribers {
 		r.serve(c, r.listener(i, members), after)
@@ -285,7 +285,7 @@ func (r *run) listener(number, members int) func(*conn, *event) {
 	return func(*conn, *event) {}
 }
 
-// fanOut: one publisher, window publications in flight to all subscribers, or rate a second.
+// fanOut has one publisher keep window publications in flight to all subscribers, or send rate per second.
 func (r *run) fanOut() error {
 	conns, publisher, err := r.audience(func(c *conn) error {
 		return c.ask(c.speak.subscribe(nil, r.channel))
@@ -293,7 +293,7 @@ func (r *run) fanOut() error {
 	if err != nil {
 		return err
 	}
-	// Deliveries wanted before the next publication may go, and who to wake then.
+	// The publisher waits on wake until the number of deliveries reaches threshold.
 	var threshold atomic.Int64
 	wake := make(chan struct{}, 1)
 	after := func(c *conn, n int) {
@@ -335,8 +335,8 @@ func (r *run) fanOut() error {
 	return nil
 }
 
-// push: pairs of users; window messages in flight over all pairs, or rate a second. Each message that arrives lets
-// the next pair in turn send one.
+// push sends between pairs of users, with window messages in flight in total or rate per second. Each delivery lets the
+// next pair send one.
 func (r *run) push() error {
 	address := r.address
 	if r.receivers != "" {
@@ -378,7 +378,7 @@ func (r *run) push() error {
 	return nil
 }
 
-// rpc: connections callers with window calls in flight in all, answered by one other client.
+// rpc keeps window calls in flight over all connections. One further client answers them.
 func (r *run) rpc() error {
 	providers, err := r.open(1, "", func(c *conn) error { return c.ask(c.speak.register(nil, r.procedure)) })
 	if err != nil {
@@ -390,7 +390,7 @@ func (r *run) rpc() error {
 	return r.echo()
 }
 
-// connect: window workers open sessions and end them, as fast as they can.
+// connect has window workers open and close sessions as fast as they can.
 func (r *run) connect() error {
 	for i := range r.window {
 		go func() {
@@ -412,7 +412,7 @@ func (r *run) connect() error {
 	return nil
 }
 
-// idle: connections that only answer pings.
+// idle opens connections that only answer pings.
 func (r *run) idle() error {
 	conns, err := r.open(r.connections, "", nil)
 	if err != nil {
@@ -426,7 +426,8 @@ func (r *run) idle() error {
 	return nil
 }
 
-// spread: one publisher to channels that have one subscriber each, window in flight; connections share the channels.
+// spread has one publisher keep window publications in flight to channels with one subscriber each. The channels are
+// divided among the connections.
 func (r *run) spread(channels int) error {
 	conns, publisher, err := r.audience(func(c *conn) error {
 		for i := c.number; i < channels; i += r.connections {
@@ -445,7 +446,7 @@ func (r *run) spread(channels int) error {
 		lock.Lock()
 		var out []byte
 		for range n {
-			// A large step, so that neighbours in time are not neighbours in memory.
+			// Use a large step, so that consecutive publications do not touch adjacent memory.
 			next = (next + 7919) % channels
 			out = publisher.speak.publish(out, r.channel+strconv.Itoa(next), r.stamp(nil, r.now()))
 		}
@@ -462,15 +463,17 @@ func (r *run) spread(channels int) error {
 	return nil
 }
 
-// groups: channels with so many members each, one for each connection; rate publications a second, to all in turn.
-// Each connection is served at once: opening many takes longer than the server waits for the answer to a ping.
-// Every delivery is timed.
+// groups subscribes each connection to one channel with the given number of members, and publishes to the channels in
+// turn at rate per second. Every delivery is timed. Each connection is read from at once, because opening many takes
+// longer than the server waits for a pong.
 func (r *run) groups(members int) error {
 	serve, err := r.crowd(func(_ *conn, ev *event) { r.arrived(ev.body) })
 	if err != nil {
 		return err
 	}
-	r.sleep = time.Sleep // up to a millisecond late, which counts as latency; the other holds the crowd's only thread
+	// time.Sleep is up to a millisecond late, which counts as latency, but sleepExactly would block the crowd's only
+	// thread.
+	r.sleep = time.Sleep
 	conns, publisher, err := r.audience(func(c *conn) error {
 		if err := c.ask(c.speak.subscribe(nil, r.channel+strconv.Itoa(c.number/members))); err != nil {
 			return err
@@ -489,13 +492,13 @@ func (r *run) groups(members int) error {
 	return nil
 }
 
-// storer: a dialect whose publications can be answered when they are stored.
+// A storer is a dialect whose publications can be acknowledged when they are stored.
 type storer interface {
 	store(dst []byte, channel string, seq uint32, body []byte) []byte
 }
 
-// store: publishers with window publications in all that are not answered yet, or rate a second; each is answered when
-// its channel's history has it. The publishers share the channels. Latency is that of the answer.
+// store keeps window unacknowledged publications in flight over all publishers, or sends rate per second. The
+// publishers share the channels. Latency is the time until a publication is stored and acknowledged.
 func (r *run) store(channels int) error {
 	publishers, err := r.openGated(r.connections, "", subscribeToReplies)
 	if err != nil {
@@ -509,7 +512,7 @@ func (r *run) store(channels int) error {
 		}
 		channel := r.channel + "." + strconv.Itoa(c.number%channels)
 		seq := uint32(1)
-		// Answers come in the order of the publications: the first that waits is the one that is answered.
+		// Acknowledgements arrive in order, so each belongs to the oldest waiting publication.
 		waiting := make(chan time.Duration, max(window, 1<<16))
 		publish := func(out []byte, at time.Duration) []byte {
 			seq++

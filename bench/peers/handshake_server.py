@@ -1,4 +1,4 @@
-"""What Autobahn's handshake alone allows, on relay's reactor: python handshake_server.py REACTOR PORT"""
+"""Serves only Autobahn's WebSocket handshake, as a baseline: python handshake_server.py REACTOR PORT"""
 
 import sys
 

@@ -1,5 +1,5 @@
-// Publish and subscribe on Socket.IO: node socketio_server.js PORT
-// Events: s(channel) is answered by k; p(channel, body) reaches the members of the channel as m(body).
+// A publish/subscribe server on Socket.IO: node socketio_server.js PORT
+// The event s(channel) subscribes, and is confirmed by k. p(channel, body) reaches the subscribers as m(body).
 const { Server } = require(process.env.SOCKETIO || "socket.io");
 const http = require("http").createServer();
 const io = new Server(http, { transports: ["websocket"], perMessageDeflate: false });

@@ -1,7 +1,10 @@
-"""A publish and subscribe server on uWebSockets (socketify): python topics_server.py PORT
+"""A publish/subscribe server on uWebSockets (socketify): python topics_server.py PORT
 
-Binary messages; the first byte says what: ``U`` + user (answered by ``R``), ``S`` + channel (answered by ``K``),
-``P`` + length of the channel (one byte) + channel + body. A user is subscribed to the channel ``user.`` + name.
+Messages are binary, and the first byte selects the command:
+
+- ``U`` + user logs in, and subscribes to the channel ``user.`` + user. The response is ``R``.
+- ``S`` + channel subscribes. The response is ``K``.
+- ``P`` + length of the channel (one byte) + channel + body publishes.
 """
 
 import sys
@@ -10,7 +13,7 @@ from socketify import App, CompressOptions, OpCode
 
 
 def message(ws, data, opcode):
-    """One message of a client."""
+    """Handle one message from a client."""
     if isinstance(data, str):
         data = data.encode()
     kind = data[:1]

@@ -1,15 +1,16 @@
-// A client of relay's QUIC made of quic-go: it checks or measures, and prints JSON. The server is relay.test.interop.peers.quic_peer,
-// which echoes the session's stream, streams of one frame and DATAGRAM frames, or a node.
+// Quic is a client for relay's QUIC transport, built on quic-go. It checks or measures, and prints JSON. The server is
+// either a node or relay.test.interop.peers.quic_peer, which echoes the session's stream, single-frame streams and
+// DATAGRAM frames.
 //
-//	quic echo      -bytes N                         the session's stream comes back equal
-//	quic apart     -first HEX -alone HEX -loose HEX -count N  unidirectional streams and DATAGRAM frames come back equal
-//	quic early     -first HEX -count N              with a ticket, the first with the first datagrams: answered, and how
-//	                                                often before the handshake was complete; times in ms, medians
-//	quic download  -bytes N                         asks for so many bytes; bytes a second
-//	quic upload    -bytes N                         sends so many and waits for one; bytes a second
-//	quic node      -first HEX                       what a node answers within -wait, in hexadecimal
+//	quic echo      -bytes N                         checks the echo of the session's stream
+//	quic apart     -first HEX -alone HEX -loose HEX -count N  checks the echo of unidirectional streams and datagrams
+//	quic early     -first HEX -count N              sends -first as 0-RTT data; reports how often that was accepted,
+//	                                                and the median response and handshake times in ms
+//	quic download  -bytes N                         receives N bytes; reports bytes per second
+//	quic upload    -bytes N                         sends N bytes and waits for one; reports bytes per second
+//	quic node      -first HEX                       prints what a node sends within -wait, in hexadecimal
 //
-// All with -peer ADDRESS -ca FILE.
+// All commands need -peer ADDRESS and -ca FILE.
 package main
 
 import (
@@ -131,7 +132,7 @@ func apart(ctx context.Context) {
 		outgoing.Write(numbered(*alone, i))
 		outgoing.Close()
 		must(sendDatagram(c, append([]byte{byte(i >> 8), byte(i), 0, 0}, numbered(*loose, i)...)))
-		time.Sleep(time.Millisecond) // datagrams that come too fast may be lost, also on loopback
+		time.Sleep(time.Millisecond) // datagrams that are sent too fast may be lost, even on loopback
 	}
 	<-done
 	<-done
@@ -148,7 +149,7 @@ func apart(ctx context.Context) {
 	c.CloseWithError(0, "")
 }
 
-// counted tells of each ticket that the server gives: each is good for one connection.
+// counted signals each session ticket from the server. A ticket is valid for one connection.
 type counted struct {
 	tls.ClientSessionCache
 	came chan bool
@@ -211,7 +212,7 @@ func early(ctx context.Context) {
 		"handshake_min_ms": handshakes[0], "early_min_ms": answers[0]})
 }
 
-// flow says how many bytes are to be sent back and how many it sends, eight bytes each, and sends them.
+// flow sends the download and upload sizes, as eight bytes each, and then times the transfer.
 func flow(ctx context.Context, upload bool) {
 	c, err := dial(ctx, *peer, trust(), false)
 	must(err)
