@@ -25,7 +25,7 @@ class BridgeCampaigns(SynchronousTestCase):
         self.assertEqual([row["way"] for row in rows], ["in", "queue out", "out", "bus"])
         self.assertTrue(is_ok(rows), rows)
 
-    def test_redis_as_bus(self):
+    def test_publications_survive_redis_bus_outage(self):
         """Messages that are published while Redis is down still arrive."""
         rows = broker_campaign("redis", 1, ["killed"], seed=2, pace=0.3)
         self.assertEqual([(row["way"], row["acknowledged"] > 0) for row in rows], [("bus", True)])

@@ -108,7 +108,7 @@ class Running(SynchronousTestCase):
             self.assertGreater(node.metrics()["process_resident_memory_bytes"], 1e6)
             self.assertEqual(node.stop(), 0)
 
-    def test_a_page_of_another_site(self):
+    def test_rebinding_pages_and_proxied_clients_are_not_local(self):
         """A node on loopback without authentication resists DNS rebinding, and denies metrics to proxied requests."""
         with running() as node:
             answers = (("evil.example", "goodbye"), (f"127.0.0.1:{node.web}", "welcome"), ("localhost", "welcome"))
@@ -155,7 +155,7 @@ class Running(SynchronousTestCase):
             self.wait_for(node, "keeps the old one")
             self.assertTrue(node.ready())
 
-    def test_reload_with_an_address_in_use(self):
+    def test_reload_retries_listener_whose_address_was_in_use(self):
         """A listener that cannot bind does not block the others, and the next reload retries it."""
         with running() as node, socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
@@ -176,7 +176,7 @@ class Running(SynchronousTestCase):
             node.signal(signal.SIGHUP)
             self.wait_for(node, f"listening on {address}")
 
-    def test_mistakes_are_one_line(self):
+    def test_startup_errors_print_one_line(self):
         """An address in use, an unknown key or an invalid data directory causes a clear error and a non-zero exit."""
         with running() as other:
             address = f"tcp:{other.web}:interface=127.0.0.1"
@@ -195,7 +195,7 @@ class Running(SynchronousTestCase):
                 self.assertIn(words, node.log)
                 self.assertNotIn("Traceback", node.log)
 
-    def test_a_plugin_that_does_not_start(self):
+    def test_failing_plugin_aborts_startup(self):
         """A plugin that fails to start stops the node with an error message and a non-zero status."""
         node = NodeProcess({"handlers": {"plugins": ["broken_plugin:plugin"]}})
         self.addCleanup(node.close)

@@ -49,12 +49,12 @@ class Checker(SynchronousTestCase):
         self.assertIn("was acknowledged at 2 and is at None", self.found((1, b"p0")))
         self.assertIn("was acknowledged at 1 and is at 2", self.found((1, b"q0"), (2, b"p0")))
 
-    def test_an_event_that_left_too_early(self):
+    def test_event_delivered_but_not_stored_is_detected(self):
         """An event that a subscriber received but the store lacks is reported."""
         early = self.found((1, b"p0"), (2, b"q0"), before=lambda record: record.tell(3, b"p1", EPOCH))
         self.assertIn("the last that is stored is 2", early)
 
-    def test_an_offset_given_twice(self):
+    def test_reused_offset_is_detected(self):
         """An offset that was used for an event, and after the crash for another publication, is reported."""
         twice = self.found((1, b"p0"), (2, b"q0"), (3, b"p1"), before=lambda record: record.tell(3, b"other", EPOCH))
         self.assertIn("offset 3 was given to", twice)
@@ -107,21 +107,21 @@ class Rounds(SynchronousTestCase):
         self.assertGreater(figures["publications_acknowledged"], 1000)
         self.assertGreaterEqual(figures["in_flight_max"], 1000)
 
-    def test_power_cut(self):
+    def test_power_cut_loses_nothing_acknowledged(self):
         """Nothing that was acknowledged is lost when all unsynced writes are discarded."""
         require("cc")
         figures = self.run_rounds("power", 2)
         self.assertTrue(figures["ok"], figures)
         self.assertGreater(figures["publications_acknowledged"], 500)
 
-    def test_failing_syncs(self):
+    def test_failed_sync_stops_node_without_loss(self):
         """A failed sync stops the node, and nothing that was acknowledged is lost."""
         require("strace")
         figures = self.run_rounds("sync", 1)
         self.assertTrue(figures["ok"], figures)
         self.assertGreater(figures["syncs_failed"], 0)
 
-    def test_a_planted_mistake_is_found(self):
+    def test_acknowledging_before_commit_is_detected(self):
         """The campaign detects, within a few rounds, a node that acknowledges before it commits."""
         figures = self.run_rounds("kill", 8, "ack_before_commit")
         self.assertTrue(figures["problems"], figures)

@@ -13,7 +13,7 @@ from relay.test.support.servers.node_process import NodeProcess
 class Broken(SynchronousTestCase):
     """Tests for malformed packets that follow a valid login."""
 
-    def test_others_notice_nothing(self) -> None:
+    def test_garbage_does_not_affect_other_clients(self) -> None:
         """The node logs no traceback and leaks no memory, and well-behaved clients keep working."""
         node = NodeProcess(CONFIG)
         self.addCleanup(node.close)

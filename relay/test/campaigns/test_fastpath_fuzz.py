@@ -14,11 +14,11 @@ class ShortRunTests(SynchronousTestCase):
         for seed in range(seeds):
             PARTS[part](seed)
 
-    def test_cluster(self):
+    def test_cluster_fuzzing_finds_nothing(self):
         self.run_part("cluster", 3)
 
-    def test_mqtt(self):
+    def test_mqtt_fuzzing_finds_nothing(self):
         self.run_part("mqtt", 2)
 
-    def test_tls_records(self):
+    def test_tls_record_fuzzing_finds_nothing(self):
         self.run_part("tls", 20)

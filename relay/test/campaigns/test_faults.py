@@ -56,7 +56,7 @@ class CampaignTests(SynchronousTestCase):
         if "network" in figures["skipped"]:
             print(f"without network namespaces: {figures['skipped']['network']}")
 
-    def test_plan(self):
+    def test_plan_runs_every_fault_once(self):
         """Every fault runs once, among the leader kills, and more kills follow until enough is acknowledged."""
         campaign = Campaign(parser().parse_args(["--rounds=0", "--leader-kills=5", "--acknowledged=1"]))
         plan = iter(campaign.plan())
@@ -65,7 +65,7 @@ class CampaignTests(SynchronousTestCase):
         campaign.of_messages["puts"] = 1
         self.assertEqual(list(plan), [])
 
-    def test_no_such_fault(self):
+    def test_unknown_fault_is_rejected(self):
         """An unknown fault name is rejected before anything starts."""
         self.assertEqual(main(["--how", "flood"]), 2)
 
@@ -97,7 +97,7 @@ class RecordTests(SynchronousTestCase):
         self.assertEqual(len(self.record.lost([])), 1)
         self.assertEqual(len(self.record.lost([(3, "k", "a")])), 1)
 
-    def test_done_after_all(self):
+    def test_unexpected_writes_are_detected(self):
         """A stored write is reported if it failed as not done, is duplicated, or was never sent."""
         self.call("write", "a", "not_done")
         self.call("write", "b", "done", revision=3)
@@ -111,7 +111,7 @@ class RecordTests(SynchronousTestCase):
             ],
         )
 
-    def test_stale_read(self):
+    def test_stale_read_is_detected(self):
         """A read that returns a value that was overwritten before it began is reported."""
         self.call("write", "a", "done", revision=2)
         self.call("write", "b", "done", revision=3)
@@ -232,7 +232,7 @@ class LedgerTests(SynchronousTestCase):
         self.ledger.delivered("q", 2, 20, ordered=True)
         self.assertEqual(self.found(), {"out_of_order": 1})
 
-    def test_in_memory_subscriber(self):
+    def test_in_memory_offsets_must_be_consecutive(self):
         """Offsets are consecutive within an epoch, except directly after a notice (!)."""
         for got, expected in (
             ("a1 a2 b1 b2", {}),
@@ -287,7 +287,7 @@ class DataAtRestTests(SynchronousTestCase):
         for found in ([], [(2, b"y")], [(1, b"x"), (2, b"z")], [(1, b"x"), (3, b"y")], [(2, b"y"), (1, b"x")]):
             self.assertEqual(len(differences("node 1", stored, {"a": found})), 1, found)
 
-    def test_revocation_problems(self):
+    def test_revocation_violations_are_detected(self):
         """A revoked token must work nowhere, and a valid one everywhere."""
         self.assertEqual(revocation_problems({1, 2}, {"t": set()}, {1, 2}), [])
         self.assertEqual(revocation_problems({1, 2}, {"t": {2}}, {1, 2}), ["the token t still works on nodes [2]"])
@@ -341,14 +341,14 @@ class LogTests(SynchronousTestCase):
         other = self.log((1, 1, b"a"), (2, 1, b"lost"), commit=1)
         self.assertEqual(log_differences({1: one, 2: other}), [])
 
-    def test_committed_differently(self):
+    def test_conflicting_committed_entries_are_detected(self):
         """Different entries at an index that both nodes have committed are reported."""
         one = self.log((1, 1, b"a"), (2, 2, b"b"), commit=2)
         other = self.log((1, 1, b"a"), (2, 1, b"c"), commit=2)
         found = log_differences({1: one, 2: other})
         self.assertEqual(found, ["the logs of nodes 1 and 2 differ at [2], all committed"])
 
-    def test_two_leaders(self):
+    def test_two_leaders_in_one_term_are_detected(self):
         """Different entries with the same term and index are reported."""
         one, other = self.log((1, 1, b"a"), commit=0), self.log((1, 1, b"b"), commit=0)
         found = log_differences({1: one, 2: other})

@@ -10,7 +10,7 @@ from relay.test.campaigns.spoofed import TARGETS, campaign
 class Spoofed(SynchronousTestCase):
     """Tests for datagrams with spoofed source addresses."""
 
-    def test_every_transport(self):
+    def test_spoofed_traffic_is_bounded_on_every_transport(self):
         """No address receives more than three times the bytes that it sent, and the number of sessions is bounded.
 
         Transports that validate the address or authenticate the datagram create no session at all.

@@ -307,7 +307,7 @@ def violations():
 class ArchitectureTests(SynchronousTestCase):
     """The source code follows the rules."""
 
-    def test_no_violations(self):
+    def test_source_has_no_layering_violations(self):
         found = [each for each in violations() if each not in EXCEPTIONS]
         self.assertFalse(found, "\n".join(["", *found]))
 
@@ -329,7 +329,7 @@ class RuleTests(SynchronousTestCase):
     def check(self, rule, name, source):
         return list(rule(self.module(name, source)))
 
-    def test_upward_import(self):
+    def test_upward_import_is_reported(self):
         for source in (
             "import relay.core.hub",
             "from relay.core import hub",
@@ -339,7 +339,7 @@ class RuleTests(SynchronousTestCase):
             found = self.check(layer_violations, "relay.wire.new", source)
             self.assertEqual(found, ["relay.wire.new imports relay.core.hub"])
 
-    def test_forbidden_imports(self):
+    def test_forbidden_imports_are_reported(self):
         for importer, imported in (
             ("relay.store.new", "relay.protocols.listener"),
             ("relay.dialects.mqtt.new", "relay.dialects.wamp.uris"),
@@ -352,7 +352,7 @@ class RuleTests(SynchronousTestCase):
             found = self.check(layer_violations, importer, f"import {imported}")
             self.assertEqual(found, [f"{importer} imports {imported}"])
 
-    def test_allowed_imports(self):
+    def test_allowed_imports_pass(self):
         for importer, imported in (
             ("relay.store.new", "relay.store.wal.log"),
             ("relay.dialects.mqtt.new", "relay.dialects.base"),
@@ -374,7 +374,7 @@ class RuleTests(SynchronousTestCase):
         self.assertIsNone(import_cycle([app, typed]))
         self.assertEqual(set(import_cycle([app, lazy])), {"relay.app", "relay.core"})
 
-    def test_purity(self):
+    def test_impure_code_in_pure_layer_is_reported(self):
         source = "import time\nfrom os import urandom\nimport os, datetime\nos.urandom(1)\ndatetime.datetime.now()\n"
         self.assertEqual(
             sorted(self.check(purity_violations, "relay.wire.new", source)),
@@ -387,10 +387,10 @@ class RuleTests(SynchronousTestCase):
         )
         self.assertEqual(self.check(purity_violations, "relay.core.new", source), [])
 
-    def test_code_in_package_init(self):
+    def test_code_in_package_init_is_reported(self):
         self.assertEqual(len(self.check(package_violations, "relay.new_package", '"""x"""\nimport os\n')), 1)
 
-    def test_assigned_callbacks(self):
+    def test_assigned_callbacks_are_reported(self):
         source = (
             "class A:\n    def f(self):\n        self.hub.tell = self.f\n        hub.ask = lambda: 1\n"
             "        hub.rooms = self\n        self.told = self.f\n        hub.last = self.told\n"

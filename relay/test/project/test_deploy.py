@@ -93,7 +93,7 @@ class DockerTests(DeployCase):
         self.assertIn(b"already exists", again.stderr)
         self.assertEqual((self.secrets_file.read_text(), self.secrets_file.stat().st_mode & 0o777), (before, 0o600))
 
-    def test_single_node(self):
+    def test_single_node_has_no_cluster_section(self):
         (service,) = self.services("compose.yaml").values()
         self.assertIsNone(self.config_of(service).cluster)
 
@@ -117,7 +117,7 @@ class DockerTests(DeployCase):
         exposed = set(map(int, re.search(r"^EXPOSE (.*)", text, re.MULTILINE)[1].split()))
         self.assertLessEqual(ports_of(self.checked((DOCKER / "relay.yaml").read_text(), self.secrets)), exposed)
 
-    def test_extras(self):
+    def test_extras_match_manual(self):
         """The build argument becomes a pip requirement, and the manual lists the extras that exist."""
         requirement = re.search(r"pip wheel .* (\S+)$", (DOCKER / "Dockerfile").read_text(), re.MULTILINE)[1]
         for extras, suffix in (("", ""), ("redis,grpc", "[redis,grpc]")):
@@ -168,7 +168,7 @@ def config_text(objects):
 
 
 class ChartTests(ChartCase):
-    def test_lint(self):
+    def test_chart_passes_helm_lint(self):
         done = self.helm("lint", "--strict")
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
@@ -201,13 +201,13 @@ class ChartTests(ChartCase):
         self.assertEqual(config.listeners[0].websocket.origins, ("https://app.example.org",))
         self.assertNotIn(("PodDisruptionBudget", "relay"), objects)
 
-    def test_existing_secret(self):
+    def test_existing_secret_replaces_generated_one(self):
         objects = self.render(secrets={}, existingSecret="mine")
         (container,) = objects["StatefulSet", "relay"]["spec"]["template"]["spec"]["containers"]
         self.assertEqual(container["envFrom"], [{"secretRef": {"name": "mine"}}])
         self.assertNotIn(("Secret", "relay"), objects)
 
-    def test_invalid_values(self):
+    def test_invalid_values_are_rejected(self):
         for values, message in (
             ({"image": {}}, "set image.repository"),
             ({"secrets": {}}, "set either existingSecret or secrets"),

@@ -71,7 +71,7 @@ class SampleCase(SynchronousTestCase):
 class WordTests(SampleCase):
     """Checks that need no node."""
 
-    def test_python_names(self) -> None:
+    def test_python_samples_define_every_name(self) -> None:
         """Every name is built in, defined or imported."""
         with tempfile.TemporaryDirectory() as folder:
             for sample in self.of("python"):
@@ -80,7 +80,7 @@ class WordTests(SampleCase):
             found = subprocess.run(command, capture_output=True, text=True, check=False)
         self.assertEqual(found.returncode, 0, found.stdout + found.stderr)
 
-    def test_python_imports(self) -> None:
+    def test_documented_imports_exist(self) -> None:
         """Everything that a page imports from relay exists, even if the import is part of a sentence."""
         text = "\n".join(each.read_text("utf-8") for each in (ROOT / "README.md", *pages()))
         lines = sorted(set(re.findall(r"from relay\.[\w.]+ import [\w, ]*\w", text)))

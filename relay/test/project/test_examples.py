@@ -90,7 +90,7 @@ class ChatModerationTests(ExampleTestCase):
         self.assertEqual(self.eve.take(kinds.EVENT), [])
         self.assertEqual(self.publish(self.ann, b"heck", "other", codec=kinds.RAW).kind, kinds.REPLY)
 
-    def test_staff_room(self):
+    def test_staff_room_rejects_other_users(self):
         """A room for moderators refuses others."""
         seq = self.eve.send(kinds.SUBSCRIBE, "room.staff")
         self.assertEqual(self.code(self.eve.answer(seq)), Denied.code)
@@ -141,7 +141,7 @@ class TokenEchoTests(ExampleTestCase):
         answer = self.ann.answer(self.pull("demo.say", b"\x00\x01", codec=99, metadata={"k": "v"}))
         self.assertEqual((answer.body, answer.codec, answer.get(kinds.METADATA)), (b"\x00\x01", 99, {"k": "v"}))
 
-    def test_asks_back(self):
+    def test_service_calls_its_caller_back(self):
         """The service asks its caller while the caller waits for it; other calls are answered meanwhile."""
         seq = self.pull("demo.greet")
         (asked,) = self.ann.take(kinds.PULL)
@@ -157,7 +157,7 @@ class TokenEchoTests(ExampleTestCase):
         self.assertEqual(self.ann.answer(seq).kind, kinds.ERROR)
         self.assertEqual(self.application.running, 0)
 
-    def test_caller_leaves(self):
+    def test_handler_is_cancelled_when_caller_leaves(self):
         """When the caller leaves, the handler is cancelled."""
         self.pull("demo.greet")
         self.pull("demo.countdown", {"start": 5})

@@ -45,21 +45,21 @@ class HistoryTests(SynchronousTestCase):
         """Whether they are linearizable on a register that begins empty."""
         return linearizable(operations, NIL, register)
 
-    def test_nothing_happened(self) -> None:
+    def test_empty_history_is_linearizable(self) -> None:
         """The empty history is linearizable."""
         self.assertTrue(self.holds())
 
-    def test_one_after_the_other(self) -> None:
+    def test_read_after_write_sees_it(self) -> None:
         """A read after a write sees it, and not what was before."""
         self.assertTrue(self.holds(write("1", 0, 1), read("1", 2, 3)))
         self.assertFalse(self.holds(write("1", 0, 1), read(NIL, 2, 3)))
 
-    def test_at_the_same_time(self) -> None:
+    def test_concurrent_read_may_see_either_value(self) -> None:
         """A read during a write may see it or not."""
         self.assertTrue(self.holds(write("1", 0, 3), read("1", 1, 2)))
         self.assertTrue(self.holds(write("1", 0, 3), read(NIL, 1, 2)))
 
-    def test_no_way_back(self) -> None:
+    def test_later_read_cannot_see_older_value(self) -> None:
         """Once a read has seen the new value, none that begins later sees the old one."""
         during = write("1", 0, 9)
         self.assertTrue(self.holds(during, read(NIL, 1, 2), read("1", 3, 4)))
@@ -79,7 +79,7 @@ class HistoryTests(SynchronousTestCase):
         self.assertFalse(self.holds(lost, read("1", 0, 1)))
         self.assertFalse(self.holds(lost, read("1", 3, 4), write("2", 5, 6), read("1", 7, 8)))
 
-    def test_compare_and_swap(self) -> None:
+    def test_compare_and_swap_result_constrains_value(self) -> None:
         """Its answer says what the value was."""
         self.assertTrue(self.holds(write("1", 0, 1), cas("1", "2", True, 2, 3), read("2", 4, 5)))
         self.assertFalse(self.holds(write("1", 0, 1), cas("3", "2", True, 2, 3)))
@@ -199,7 +199,7 @@ class CommandTests(SynchronousTestCase):
             [("write", "3", 2), ("cas", ("3", "4"), None), ("read", "nil", 7), ("write", "1", None)],
         )
 
-    def test_a_history_that_makes_no_sense(self) -> None:
+    def test_malformed_history_is_rejected(self) -> None:
         """A process that calls twice, and an end without a call."""
         line = "INFO  jepsen.util - 0\t:invoke\t:write\t3"
         self.assertRaises(BadHistory, read_history, [line, line])

@@ -71,7 +71,7 @@ class Page(SynchronousTestCase):
         self.core.pass_time(0.1)
         self.assertNotIn(id_, self.state(ann))
 
-    def test_lost_before_it_ends(self) -> None:
+    def test_lost_connection_is_reported_before_session_ends(self) -> None:
         """A session that may be resumed is told of when its connection breaks, not when its window is over."""
         told: list[str] = []
         for name in ("session_lost", "session_resumed", "session_ended"):

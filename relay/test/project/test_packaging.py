@@ -125,7 +125,7 @@ class WheelTests(SynchronousTestCase):
         expected = {name for name in package if not name.startswith("relay/test/") and not name.endswith((".c", ".h"))}
         self.assertEqual(found ^ expected, set())
 
-    def test_old_test_commands(self) -> None:
+    def test_old_test_commands_fail_with_one_line(self) -> None:
         """Without the tests, an alias such as ``python -m relay.test.soak`` fails with one line and no traceback."""
         command = [sys.executable, "-m", "relay.test.soak"]
         done = subprocess.run(command, cwd=self.install(CC="false"), capture_output=True, text=True, timeout=60)
@@ -140,7 +140,7 @@ class WheelTests(SynchronousTestCase):
         done = subprocess.run(command, cwd=installed, env=environment, capture_output=True, text=True, timeout=60)
         return done.returncode, done.stdout + done.stderr
 
-    def test_without_compiler(self) -> None:
+    def test_wheel_installs_without_compiler(self) -> None:
         """Installation succeeds without a compiler, and the check reports the missing extensions."""
         status, words = self.compiled(self.install(CC="false"))
         self.assertEqual(status, 1)

@@ -75,7 +75,7 @@ os.rename("new", "d")
         power_cut.cut(self.log, self.data)
         self.assertEqual(self.contents(), {"b": b"b", "c": b"c", "new": b"new"})
 
-    def test_some_sectors(self):
+    def test_unsynced_sectors_may_partly_survive(self):
         """What was not synced may be there in part, sector by sector, in any order; what was is there in whole."""
         seen = set()
         for seed in range(12):
@@ -116,7 +116,7 @@ d.execute("BEGIN"); d.execute("INSERT INTO t VALUES (99)")
         self.assertEqual(kept["FULL"], list(range(20)))
         self.assertLess(len(kept["OFF"]), 20)
 
-    def test_what_cannot_be_followed(self):
+    def test_shared_mapping_makes_cut_fail(self):
         """A file mapped for shared writing makes the cut refuse, rather than prove nothing."""
         self.die("""
 import mmap

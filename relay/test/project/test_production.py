@@ -69,7 +69,7 @@ class Production(SynchronousTestCase):
         command = [sys.executable, str(PRODUCTION / "make_token.py"), str(self.key), *words]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
 
-    def test_node_behind_nginx(self) -> None:
+    def test_node_behind_nginx_enforces_tokens(self) -> None:
         """Who has a token comes in through nginx and TLS, may do what the file says, and nobody else."""
         node = self.node()
         port, plain = free_port(), free_port()

@@ -153,11 +153,11 @@ class Record2Tests(RecordChecks, SynchronousTestCase):
 
     record = "public2.json"
 
-    def test_documented_names(self) -> None:
+    def test_documented_names_are_importable(self) -> None:
         """Every dotted name in that revision's documentation and examples can still be imported."""
         self.assertEqual([name for name in self.was["documented"] if not resolves(name)], [])
 
-    def test_documented_programs(self) -> None:
+    def test_documented_programs_exist(self) -> None:
         """For every documented ``python -m`` command, Python finds a module that imports and has a main block."""
         command = [sys.executable, "-c", LOAD_PROGRAMS, *self.was["programs"]]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
@@ -176,14 +176,14 @@ class AliasTests(SynchronousTestCase):
                     self.assertIs(getattr(alias, old_name), getattr(module, name))
                     self.assertIs(getattr(alias, name), getattr(module, name))
 
-    def test_moved_function(self) -> None:
+    def test_old_path_offers_moved_function(self) -> None:
         """An old path still offers a function that did not move with the rest of its module."""
         from relay.config.load import check
         from relay.node.checks import config
 
         self.assertIs(check, config.check)
 
-    def test_from_package_import(self) -> None:
+    def test_old_module_imports_from_its_package(self) -> None:
         """An old module can be imported from its package, and an old package still has its submodules."""
         from relay.client import link
         from relay.client.protocol.connection import ClientConnection
@@ -192,14 +192,14 @@ class AliasTests(SynchronousTestCase):
         self.assertIs(link.Link, ClientConnection)
         self.assertIs(check.main, importlib.import_module("relay.core.fastpath.check").main)
 
-    def test_run_as_program(self) -> None:
+    def test_old_path_runs_as_program(self) -> None:
         """``python -m`` with an old path runs the new module and passes on the arguments."""
         command = [sys.executable, "-m", "relay.test.soak", "--help"]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertIn("usage:", done.stdout)
 
-    def test_unknown_module(self) -> None:
+    def test_unknown_module_is_import_error(self) -> None:
         """A path that never existed is still an import error."""
         self.assertRaises(ModuleNotFoundError, importlib.import_module, "relay.client.no_such_module")
 

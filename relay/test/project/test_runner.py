@@ -28,7 +28,7 @@ WAIT_S = 120
 
 
 class NameTests(SynchronousTestCase):
-    def test_directories(self):
+    def test_directory_resolves_to_its_modules(self):
         expected = [module_name(path) for path in find_test_files(TESTS / "unit" / "core")]
         self.assertGreater(len(expected), 1)
         for name in ("unit/core", "unit/core/", "relay/test/unit/core", "unit.core", "relay.test.unit.core"):
@@ -36,7 +36,7 @@ class NameTests(SynchronousTestCase):
         self.assertEqual(resolve(str(TESTS / "unit" / "core")), expected)
         self.assertEqual(resolve("core", cwd=TESTS / "unit"), expected)
 
-    def test_everything(self):
+    def test_root_resolves_to_all_modules(self):
         for name in ("relay.test", "relay/test", "."):
             self.assertEqual(len(resolve(name)), len(find_test_files()), name)
 
@@ -131,7 +131,7 @@ class ReportTests(SynchronousTestCase):
         self.assertEqual(results.failed, [Sample("test_fails").id(), Sample("test_breaks").id()])
         self.assertEqual(results.skipped, {Sample("test_skips").id(): "there is no moon"})
 
-    def test_reactor(self):
+    def test_reactor_is_chosen_by_environment(self):
         self.assertEqual(report.arguments(["a"], {"RELAY_TEST_REACTOR": "epoll"}), ["--reactor=epoll", "a"])
         self.assertEqual(report.arguments(["a"], {})[-1], "a")
 
@@ -154,7 +154,7 @@ class RequirementTests(SynchronousTestCase):
         self.patch(requirements, "REQUIREMENTS", table)
         self.addCleanup(requirements.find.cache_clear)
 
-    def test_met(self):
+    def test_met_requirement_returns_its_path(self):
         self.assertEqual(requirements.missing("present"), "")
         self.assertEqual(requirements.require("present"), "/opt/present")
 
@@ -163,7 +163,7 @@ class RequirementTests(SynchronousTestCase):
             skip = self.assertRaises(SkipTest, requirements.require, *names)
             self.assertEqual(str(skip), "needs Absent: apt install absent-package")
 
-    def test_missing_packages(self):
+    def test_missing_packages_are_listed(self):
         self.assertEqual(requirements.missing_packages(), ["absent-package"])
 
 
@@ -278,11 +278,11 @@ class ProcessTests(SynchronousTestCase):
         self.assert_stopped(pids)
         self.assertEqual(self.finish(runner), (0, "1 passed, 0 failed, 0 skipped"))
 
-    def test_failure(self):
+    def test_failed_test_fails_the_run(self):
         self.assertEqual(self.finish(self.start("self.fail('wrong')")), (1, "0 passed, 1 failed, 0 skipped"))
         self.assertIn("Failed:\n  test_sample.Sample.test_it\n", self.output)
 
-    def test_broken_module(self):
+    def test_broken_module_fails_the_run(self):
         self.assertEqual(self.finish(self.start("not Python at all")), (1, "0 passed, 1 failed, 0 skipped"))
         self.assertIn("SyntaxError", self.output)
 
@@ -296,7 +296,7 @@ class ProcessTests(SynchronousTestCase):
         self.assertIn("Skipped:\n  needs a moon\n", self.output)
         self.assertEqual(self.finish(self.start(body, CI="true")), (1, "0 passed, 1 failed, 0 skipped"))
 
-    def test_unknown_name(self):
+    def test_unknown_name_is_usage_error(self):
         self.assertEqual(self.finish(self.start("pass", "test_runer")), (2, "    test_runner"))
 
 

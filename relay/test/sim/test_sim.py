@@ -26,13 +26,13 @@ SECONDS = 5.0
 class SeedTests(SynchronousTestCase):
     """Complete runs of the Raft simulation."""
 
-    def test_deterministic(self) -> None:
+    def test_same_seed_gives_same_run(self) -> None:
         """The same seed gives the same events, frame by frame, and the same outcomes; another seed gives others."""
         first, again, other = (World(Recipe(seed, seconds=SECONDS)).run() for seed in (3, 3, 4))
         self.assertEqual(first, again)
         self.assertNotEqual(first.digest, other.digest)
 
-    def test_no_violation(self) -> None:
+    def test_production_code_violates_nothing(self) -> None:
         """Production code passes, with faults of many kinds and operations of every outcome."""
         reports = [World(Recipe(seed, seconds=SECONDS)).run() for seed in (1, 2, 5)]
         self.assertEqual([report.violation for report in reports], ["", "", ""])
@@ -43,13 +43,13 @@ class SeedTests(SynchronousTestCase):
         self.assertGreater(outcomes["unknown"], 0)
         self.assertEqual(outcomes["undecided"], 0)
 
-    def test_without_faults(self) -> None:
+    def test_all_operations_succeed_without_faults(self) -> None:
         """Without faults every operation is done."""
         report = World(Recipe(7, seconds=2.0, kinds=())).run()
         self.assertEqual((report.violation, set(report.outcomes)), ("", {"ok"}))
         self.assertFalse(report.faults)
 
-    def test_command(self) -> None:
+    def test_command_reports_success_and_rejects_unknown_faults(self) -> None:
         """The command ends with 0 when nothing is violated, and refuses kinds that there are not."""
         said = io.StringIO()
         with contextlib.redirect_stdout(said), contextlib.redirect_stderr(said):
@@ -68,19 +68,19 @@ class PlantTests(SynchronousTestCase):
         found: str = json.loads(done.stdout.splitlines()[-1])["caught"]
         return found
 
-    def test_acknowledged_before_it_is_durable(self) -> None:
+    def test_ack_before_sync_is_caught(self) -> None:
         """An acknowledgement that leaves before its entries are synced is seen when it leaves."""
         self.assertIn("durable first", self.caught("ack-before-fsync"))
 
-    def test_half_of_an_even_number(self) -> None:
+    def test_commit_without_majority_is_caught(self) -> None:
         """Half of four voters are no majority."""
         self.assertIn("on a quorum", self.caught("commit-half-of-even"))
 
-    def test_stale_read(self) -> None:
+    def test_stale_read_is_caught(self) -> None:
         """A read without a word with the leader is not linearizable."""
         self.assertIn("not linearizable", self.caught("read-without-barrier"))
 
-    def test_all_can_be_planted(self) -> None:
+    def test_every_mutant_applies_and_compiles(self) -> None:
         """Each plant stands in its module once, is a change of three lines at most, and compiles."""
         for plant in PLANTS.values():
             source = (ROOT / (plant.module.replace(".", "/") + ".py")).read_text("utf-8")
@@ -90,7 +90,7 @@ class PlantTests(SynchronousTestCase):
             compile(changed, plant.name, "exec")
 
 
-    def test_verdicts_outlive_moves(self) -> None:
+    def test_fingerprint_depends_only_on_behaviour(self) -> None:
         """What a module says and where it is changes no fingerprint; what it does changes it."""
         source = 'from a import b\nlog = Logger()\ndef f(x):\n    """One."""\n    raise E(f"too {x} big", "key")\n'
         same = (
@@ -105,7 +105,7 @@ class PlantTests(SynchronousTestCase):
 class ShrinkTests(SynchronousTestCase):
     """Minimizing a failing recipe."""
 
-    def test_smallest(self) -> None:
+    def test_unneeded_faults_time_and_load_are_removed(self) -> None:
         """What is not needed for the failure is left out: kinds of faults, time and operations."""
 
         def run(recipe: Recipe) -> Report:
@@ -129,7 +129,7 @@ class HistoryTests(SynchronousTestCase):
         """Build a read that returned ``value`` and ``version``."""
         return Operation("get", None, (value, version), called, called + 1)
 
-    def test_explained(self) -> None:
+    def test_unanswered_write_may_or_may_not_happen(self) -> None:
         """A write without an answer may have happened or not."""
         first = self.put(b"1", (b"", 0), 0, 1)
         unknown = self.put(b"2", None, 2, None)
@@ -139,15 +139,15 @@ class HistoryTests(SynchronousTestCase):
         later = self.put(b"3", None, 3, None)
         self.assertTrue(explained([first, unknown, later, self.get(b"3", 3, 10)]))
 
-    def test_lost(self) -> None:
+    def test_lost_write_is_detected(self) -> None:
         """An acknowledged write that is not there."""
         self.assertFalse(explained([self.put(b"1", (b"", 0), 0, 1), self.get(b"", 0, 10)]))
 
-    def test_twice(self) -> None:
+    def test_duplicate_write_is_detected(self) -> None:
         """A write that was done twice shows in the version."""
         self.assertFalse(explained([self.put(b"1", (b"", 0), 0, 1), self.get(b"1", 2, 10)]))
 
-    def test_stale(self) -> None:
+    def test_stale_read_is_detected(self) -> None:
         """A read of what was overwritten before it began."""
         writes = [self.put(b"1", (b"", 0), 0, 1), self.put(b"2", (b"1", 1), 2, 3)]
         self.assertFalse(explained([*writes, self.get(b"1", 1, 10)]))

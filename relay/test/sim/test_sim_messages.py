@@ -15,7 +15,7 @@ SEEDS = range(1, 7)
 class MessageSimulation(SynchronousTestCase):
     """Runs a few seeds; ``python -m relay.test.sim.messages`` runs more."""
 
-    def test_seeds(self):
+    def test_seeds_violate_nothing(self):
         """Nothing is violated, whatever links and nodes do."""
         found = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
         self.assertEqual(found, {})

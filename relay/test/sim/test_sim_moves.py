@@ -15,7 +15,7 @@ SEEDS = range(1, 5)
 class MoveSimulation(SynchronousTestCase):
     """Runs a few seeds; ``python -m relay.test.sim.moves`` runs more."""
 
-    def test_seeds(self):
+    def test_seeds_violate_nothing(self):
         """Nothing is lost, doubled or out of order, whoever moves and whichever node is restarted."""
         found = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
         self.assertEqual(found, {})

@@ -17,7 +17,7 @@ SEEDS = range(1, 4)
 
 
 class PartitionSimulation(SynchronousTestCase):
-    def test_seeds(self):
+    def test_seeds_violate_nothing(self):
         """Events stay in order, and everything converges after the faults."""
         found = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
         self.assertEqual(found, {})

@@ -15,7 +15,7 @@ SEEDS = range(1, 7)
 class QueueSimulation(SynchronousTestCase):
     """Runs a few seeds; ``python -m relay.test.sim.queues`` runs more."""
 
-    def test_seeds(self):
+    def test_seeds_violate_nothing(self):
         """Nothing is lost, left or done twice, whoever leads."""
         found = {seed: violations for seed in SEEDS if (violations := World(seed).run())}
         self.assertEqual(found, {})

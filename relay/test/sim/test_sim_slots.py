@@ -13,7 +13,7 @@ from relay.test.sim.slots import World
 class SlotSimulation(SynchronousTestCase):
     """Runs two seeds; ``python -m relay.test.sim.slots`` runs more."""
 
-    def test_seeds(self):
+    def test_seeds_violate_nothing(self):
         """Nothing acknowledged is lost, doubled or out of order, whatever nodes and links do."""
         found = {seed: violations for seed in (1, 2) if (violations := World(seed).run())}
         self.assertEqual(found, {})

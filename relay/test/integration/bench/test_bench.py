@@ -210,7 +210,7 @@ class Reached(SynchronousTestCase):
 class OlderCheckouts(SynchronousTestCase):
     """``bench/compare --beside`` starts an older checkout with this checkout's configuration."""
 
-    def test_plugin_path(self):
+    def test_plugin_path_works_in_older_checkouts(self):
         """The configured plugin is in a module that f7e17f4 had, and is still the echo plugin here."""
         config, _ = node_config(Path(self.mktemp()), "uv")
         (reference,) = config["handlers"]["plugins"]

@@ -69,7 +69,7 @@ class Listed:
 class Fairness(SynchronousTestCase):
     """Calls that a service is slow to answer."""
 
-    def test_share_of_a_client(self):
+    def test_one_user_cannot_take_all_call_slots(self):
         """One user leaves room for others, and has its share again when a call has ended."""
         core = Core()
         held: list[Deferred[tuple[bytes, int]]] = []

@@ -87,7 +87,7 @@ class ProcessTests(SynchronousTestCase):
         with urllib.request.urlopen(request, timeout=WAIT_S) as answer:
             self.assertEqual(answer.status, 200)
 
-    def test_one_trace(self):
+    def test_all_steps_share_one_trace(self):
         """Each step is a part of what caused it, and what the log and the webhook say has the trace's id."""
         self.begin(one_in=0)
         provider = TracerProvider(resource=Resource({"service.name": "shop"}), shutdown_on_exit=False)

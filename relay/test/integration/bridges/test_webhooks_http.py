@@ -146,7 +146,7 @@ class HttpTests(TestCase):
             await self.turn()
         self.assertEqual((counts.delivered, counts.failed, dict(counts.dropped)), (200, 6, {}))
 
-    async def test_no_answer(self) -> None:
+    async def test_timed_out_delivery_is_retried(self) -> None:
         """A receiver that does not answer in time is asked again."""
         self.receiver.answer = lambda events: None if self.receiver.requests == 1 else 200
         hooks = self.hooks(timeout_s=0.2)
@@ -156,7 +156,7 @@ class HttpTests(TestCase):
         self.forget_repeated()  # on a busy machine another answer may be too late
         self.assert_in_order(10)
 
-    async def test_receiver_away(self) -> None:
+    async def test_events_wait_for_unreachable_receiver(self) -> None:
         """While nobody listens events are kept; when somebody does, all come."""
         await self.port.stopListening()
         hooks = self.hooks()

@@ -83,7 +83,7 @@ class Talker:
 class ProcessTests(SynchronousTestCase):
     """The whole way."""
 
-    def test_killed_and_stopped(self):
+    def test_events_survive_kill_and_stop(self):
         """Events that nobody took are told after SIGKILL and after a stop, in order for each channel, none is missing;
         last-seen times are there after a stop."""
         receiver = Receiver()

@@ -172,7 +172,7 @@ class CommandTests(unittest.TestCase):
         out = await self.output("sub", "pos.*", "--retained", "--count", "2", "--json")
         self.assertEqual({json.loads(line)["name"] for line in out.splitlines()}, {"pos.0", "pos.2"})
 
-    async def test_pub_and_sub(self) -> None:
+    async def test_sub_prints_what_pub_publishes(self) -> None:
         """sub prints what pub publishes, as lines for people or as JSON, and ends after --count."""
         people = self.command("sub", "room.*", "--count", "3", user="bob")
         machine = self.command("sub", "room.*", "--count", "3", "--json")
@@ -195,7 +195,7 @@ class CommandTests(unittest.TestCase):
         self.assertEqual([each["value"] for each in events], ["hello", {"a": 1}, {"base64": "//4="}])
         self.assertEqual((events[0]["user"], events[0]["metadata"]), ("ann", {"a": "b"}))
 
-    async def test_pub_of_lines(self) -> None:
+    async def test_pub_publishes_each_input_line(self) -> None:
         """--lines publishes each line of the standard input."""
         sub = self.command("sub", "c", "--count", "3")
         await sub.said(b"listening")
@@ -204,7 +204,7 @@ class CommandTests(unittest.TestCase):
         await sub.ended
         self.assertEqual([line.split()[-1] for line in sub.out.decode().splitlines()], ["one", "two", "three"])
 
-    async def test_serve_and_call(self) -> None:
+    async def test_serve_answers_calls_with_shell_command(self) -> None:
         """A shell command answers: body in, output out, its failure is the caller's error; call prints the answer."""
         serve = self.command("serve", "upper", "tr a-z A-Z; test -z \"$RELAY_FROM_METADATA\" || true", user="bob")
         exact = self.command("serve", "fail", "--", "sh", "-c", "echo $RELAY_FROM_USER is wrong >&2; exit 3")
@@ -232,7 +232,7 @@ class CommandTests(unittest.TestCase):
         self.patch(os, "environ", {**os.environ, "TRACEPARENT": "x"})
         self.assertEqual((await self.output("call", "where")).strip(), "")
 
-    async def test_a_command_is_stopped_when_nobody_waits(self) -> None:
+    async def test_caller_deadline_stops_served_command(self) -> None:
         """The caller's deadline ends the command, and with it what it started."""
         mark = f"{self.node.folder}/mark"
         serve = self.command("serve", "slow", f"echo $$ > {mark}; sleep 600")
@@ -275,7 +275,7 @@ class CommandTests(unittest.TestCase):
         await self.output("presence", "room.1", "--of", "bob", status=2)
         await self.output("presence", status=2)
 
-    async def test_presence_events(self) -> None:
+    async def test_sub_shows_joins_and_leaves(self) -> None:
         """sub --presence shows who comes and goes."""
         sub = self.command("sub", "room.*", "--presence", "--count", "4")
         await sub.said(b"listening")
@@ -285,7 +285,7 @@ class CommandTests(unittest.TestCase):
         self.assertEqual(await sub.ended, 0)
         self.assertEqual([line.split()[-1] for line in sub.out.decode().splitlines()][:2], ["occupied", "joined"])
 
-    async def test_exit_statuses(self) -> None:
+    async def test_each_failure_has_its_exit_status(self) -> None:
         """2 usage, 3 cannot connect, 4 refused, 5 timed out, 1 else: each with one clear line."""
         for words, user, status, text in (
             (("pub", "c", "x", "--url", "http://nowhere"), "", 2, "must begin with tcp://"),
@@ -307,7 +307,7 @@ class CommandTests(unittest.TestCase):
             ],
         )
 
-    async def test_sub_through_a_broken_connection(self) -> None:
+    async def test_sub_misses_nothing_across_reconnect(self) -> None:
         """A reconnect is said on the standard error, and nothing is missed."""
         sub = self.command("sub", "c", "--count", "2", user="bob")
         await sub.said(b"listening")
@@ -318,7 +318,7 @@ class CommandTests(unittest.TestCase):
         self.assertEqual(await sub.ended, 0)
         self.assertEqual([line.split()[-1] for line in sub.out.decode().splitlines()], ["one", "two"])
 
-    async def test_a_reader_that_goes_away(self) -> None:
+    async def test_closed_pipe_ends_sub_cleanly(self) -> None:
         """`relay sub | head -1`: the end of the reader is the end of the command, and no failure."""
         sub = self.command("sub", "c")
         await sub.said(b"listening")
@@ -327,7 +327,7 @@ class CommandTests(unittest.TestCase):
         self.assertEqual(await sub.ended, 0, sub.err)
         self.assertNotIn(b"Traceback", sub.err)
 
-    async def test_a_full_disk(self) -> None:
+    async def test_unwritable_output_fails_with_one_line(self) -> None:
         """What cannot be written ends a command with one line; whoever asked `serve` gets the answer all the same."""
         program = shlex.join([sys.executable, "-c", PROGRAM])
         url = self.node.url("tcp")
@@ -366,7 +366,7 @@ class CommandTests(unittest.TestCase):
             "is the node running, and is this its port?\n",
         )
 
-    async def test_ctrl_c(self) -> None:
+    async def test_ctrl_c_exits_without_traceback(self) -> None:
         """Interrupted, a listener ends with 0, a question with 130, and neither with a traceback."""
         for words, status in ((("sub", "c"), 0), (("call", "wait", "--to", "bob"), 130)):
             bob = await tx.connect(reactor, self.node.url("tcp"), user="bob")
@@ -420,7 +420,7 @@ class UsageTests(unittest.TestCase):
 class StatusTests(unittest.TestCase):
     """Parts of status."""
 
-    def test_where_the_page_is(self) -> None:
+    def test_page_address_is_derived_from_url(self) -> None:
         """The page's address follows from the URL that the other commands use."""
         for url, page in {
             "http://h:81/x": "http://h:81", "https://h": "https://h", "ws://h:82/ws": "http://h:82",

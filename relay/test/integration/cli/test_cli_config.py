@@ -40,7 +40,7 @@ class ConfigCommandTests(CommandCase):
         result = self.run_command("check", path)
         self.assertEqual((result.stdout, result.return_value), (f"{path}: valid\n", 0))
 
-    def test_check_tells_everything(self):
+    def test_check_lists_all_problems(self):
         """All problems are listed on standard error, with status 2."""
         path = self.file("listeners: []\nreactor: epol\n")
         result = self.run_command("check", path)
@@ -53,7 +53,7 @@ class ConfigCommandTests(CommandCase):
         )
         self.assertEqual((result.stdout, result.return_value), ("", 2))
 
-    def test_check_json(self):
+    def test_check_prints_json(self):
         """With --json the result is an object, also of a file that cannot be read."""
         path = self.file("limits: 3")
         result = self.run_command("check", "--json", path)
@@ -64,7 +64,7 @@ class ConfigCommandTests(CommandCase):
         self.assertEqual(result.return_value, 2)
         self.assertEqual(json.loads(self.run_command("check", "--json", self.file("")).stdout)["valid"], True)
 
-    def test_check_notes(self):
+    def test_check_notes_are_not_errors(self):
         """What works and may surprise is said, and is no mistake."""
         path = self.file(f"auth: {{jwt: [{{algorithms: [HS256], secret: {'s' * 32}}}]}}")
         result = self.run_command("check", path)
@@ -88,7 +88,7 @@ class ConfigCommandTests(CommandCase):
             self.assertEqual(config_load.read(self.file(shown, name), {}), config_load.read(path, environ))
             self.assertIn("änn", shown)
 
-    def test_show_defaults(self):
+    def test_show_prints_defaults_without_file(self):
         """Without a file the defaults are shown, with every section."""
         self.assertEqual(msgspec.convert(yaml.safe_load(self.run_command("show").stdout), Config), Config())
 
@@ -102,7 +102,7 @@ class ConfigCommandTests(CommandCase):
         found = yaml.safe_load(shown)["auth"]["jwt"]
         self.assertEqual([each["secret"] for each in found], [config_load.MASK, {"file": "/a/b"}])
 
-    def test_show_mistakes(self):
+    def test_show_reports_invalid_configuration(self):
         """A mistake is raised as what the frame turns into one line."""
         self.assertIsInstance(self.run_command("show", self.file("limts: 3")).exception, ConfigError)
 
@@ -121,7 +121,7 @@ class ConfigCommandTests(CommandCase):
             found = parse(line)
             self.assertEqual((found.verify("hunter2"), found.verify("hunter3")), (True, False))
 
-    def test_bad_password(self):
+    def test_empty_password_is_rejected(self):
         """An empty password is refused."""
         self.assertIsInstance(self.run_command("password", "--stdin", input="\n").exception, ConfigError)
 
@@ -185,11 +185,11 @@ class FrameTests(CommandCase):
         ):
             self.assertEqual(self.outcome(error), (status, line))
 
-    def test_returned_status(self):
+    def test_command_can_return_exit_status(self):
         """A command may return its status; None is 0."""
         self.assertEqual([self.outcome(None, value)[0] for value in (None, 0, 7)], [0, 0, 7])
 
-    def test_unknown_command(self):
+    def test_unknown_command_is_usage_error(self):
         """A command that there is not is wrong use."""
         with CliRunner().isolation() as outputs:
             self.assertEqual(main.run(["confg"]), 2)

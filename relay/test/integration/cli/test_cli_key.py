@@ -44,7 +44,7 @@ class Keys(SynchronousTestCase):
         (section,) = yaml.safe_load("api:" + printed[2])["api"]["keys"]
         self.assertEqual(section, {"name": 'the "shop"', "role": "read", "hash": hash_of(printed[0].split()[0])})
 
-    def test_known_by_a_key(self):
+    def test_client_key_authenticates_its_user(self):
         """A client with a key in ``auth.keys`` is that user, to a server whose key it pinned or took at first use."""
         own = str(self.folder / "own.pem")
         public = json.loads(self.relay("key", "make", own, "--json"))["public"]

@@ -59,7 +59,7 @@ class Queues(TestCase):
         self.assertEqual(await command.ended, status, command.err.decode())
         return (command.err if status else command.out).decode()
 
-    async def test_put_look_take(self) -> None:
+    async def test_messages_are_put_shown_paused_and_taken(self) -> None:
         """Messages are put, shown, paused, taken; an inbox is one's own."""
         self.assertEqual(await self.output("put", "jobs", "one", "--name", "job", user="ann"), "stored in jobs as 1\n")
         out = await self.output("put", "jobs", "--lines", "--priority", "0", "--json", stdin=b"two\n3")
@@ -80,7 +80,7 @@ class Queues(TestCase):
         self.assertEqual((inbox["value"], inbox["name"], inbox["metadata"]), ("hi", "news", {"a": "b"}))
         self.assertIn("waiting    0\n", await self.output("info", "$inbox", user="bob"))
 
-    async def test_commands_and_dead_messages(self) -> None:
+    async def test_exit_status_settles_and_dead_letters_are_managed(self) -> None:
         """A shell command's status settles; what died is listed, requeued, removed."""
         for value in ("good", "bad"):
             await self.output("put", "quick.work", value)
@@ -100,7 +100,7 @@ class Queues(TestCase):
         self.assertEqual(await self.output("purge", "quick.work"), "removed    1\n")
         await self.output("info", "quick.work", user="limited", status=4)
 
-    async def test_what_nobody_has_is_not_acknowledged(self) -> None:
+    async def test_unwritten_messages_are_not_acknowledged(self) -> None:
         """A full disk, and a reader that takes one line and goes: all else stays in the queue."""
         await self.output("put", "jobs", "--lines", stdin=b"".join(b"order %d\n" % number for number in range(20)))
         words = [sys.executable, "-c", QueueCommand.program, "consume", "--url", self.node.url("tcp"), "jobs"]

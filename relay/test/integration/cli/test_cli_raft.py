@@ -53,7 +53,7 @@ class InitTests(SynchronousTestCase):
             example = config_load.load(str(CLUSTER_EXAMPLES / f"n{node}.yaml"), {})
             self.assertEqual(config, example)
 
-    def test_not_over_others(self) -> None:
+    def test_existing_files_are_not_overwritten(self) -> None:
         """Files that are there stay, unless they are to be replaced."""
         folder = Path(self.mktemp())
         run("init", str(folder), "--nodes", "1")
@@ -79,7 +79,7 @@ class InitTests(SynchronousTestCase):
             self.assertEqual(config.cluster.secret, secret.read_text().strip())
         self.assertEqual(run("init", str(folder), "--force", "--host", "a", "--host", "b").exit_code, 2)
 
-    def test_needs_the_secret(self) -> None:
+    def test_public_node_does_not_start_without_secret(self) -> None:
         """Without it a node that other machines reach does not start."""
         folder = Path(self.mktemp())
         run("init", str(folder), "--host", "10.0.0.1", "--nodes", "1")
@@ -109,7 +109,7 @@ class StatusTests(SynchronousTestCase):
         status, complaint = self.ended(lost, as_json=True)
         self.assertEqual((status, json.loads(complaint)["outcome"]), (6, "unknown"))
 
-    def test_not_done(self) -> None:
+    def test_definite_failure_has_usual_exit_status(self) -> None:
         """One that surely was not done fails as others do."""
         self.assertEqual(self.ended(Unavailable("no leader"), as_json=False)[0], 1)
         self.assertEqual(self.ended(Denied("no"), as_json=False)[0], 4)
@@ -228,7 +228,7 @@ class ClusterTests(SynchronousTestCase):
         follower = target % 3 + 1
         self.assertIn(f"node {target} leads", self.ask("member", "add", "9", node=follower, status=1))
 
-    def test_members_and_a_killed_leader(self) -> None:
+    def test_membership_commands_survive_killed_leader(self) -> None:
         """A fourth node joins, catches up, gets a vote; the leader is killed, nothing is lost; it comes back; the
         fourth leaves."""
         self.ask("put", "m", "before")

@@ -66,7 +66,7 @@ class RunTests(SynchronousTestCase):
         self.process.send_signal(number)
         self.assertEqual(self.process.wait(WAIT_S), 0, self.output)
 
-    def test_default_file(self):
+    def test_run_uses_default_file(self):
         """It uses ./relay.yaml, prints the banner, reloads on SIGHUP, and leaves no pid file or log file."""
         self.configure()
         self.start(*SCRIPT, "run")
@@ -77,7 +77,7 @@ class RunTests(SynchronousTestCase):
         self.assertEqual({each.name for each in self.directory.iterdir()}, {"relay.yaml", "relay-data", "output"})
         self.stop()
 
-    def test_module_without_a_file(self):
+    def test_module_runs_with_defaults(self):
         """``python -m relay start`` runs with the defaults, and the command that its banner suggests works."""
         self.start(*MODULE, "start", "--port", str(self.web), f"--port=stream={self.stream}")
         self.wait_for(" publish room.1 hello")
@@ -87,7 +87,7 @@ class RunTests(SynchronousTestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         self.stop(signal.SIGINT)
 
-    def test_named_file_with_workers(self):
+    def test_named_file_takes_precedence_and_starts_workers(self):
         """--config takes precedence over ./relay.yaml, and worker processes start and stop with the node."""
         (self.directory / "relay.yaml").write_text("not: a configuration")
         self.configure("other.json", workers=2)
@@ -106,7 +106,7 @@ class RunTests(SynchronousTestCase):
         with urllib.request.urlopen(f"http://127.0.0.1:{self.web}/metrics", timeout=WAIT_S) as response:
             return response.read().decode()
 
-    def test_empty_config_option(self):
+    def test_empty_config_option_ignores_default_file(self):
         """An empty --config ignores ./relay.yaml; bin/run relies on this."""
         (self.directory / "relay.yaml").write_text("not: a configuration")
         self.start(*SCRIPT, "run", "--config=", f"--port={self.web}", f"--port=stream={self.stream}")
@@ -118,23 +118,23 @@ class RunTests(SynchronousTestCase):
         self.assertEqual((done.returncode, done.stdout, done.stderr.count("\n")), (1, "", 1), done.stderr)
         self.assertIn(message, done.stderr)
 
-    def test_bad_input(self):
+    def test_bad_input_prints_one_line(self):
         """As under twistd, a bad option or configuration prints one line and exits with status 1."""
         self.assert_fails(["--prot=1"], "relay: option --prot not recognized")
         self.configure(limts={})
         self.assert_fails([], "did you mean limits?")
 
-    def test_broken_link(self):
+    def test_broken_link_does_not_fall_back_to_defaults(self):
         """If ./relay.yaml is a broken link, the node does not fall back to the unauthenticated defaults."""
         (self.directory / "relay.yaml").symlink_to("missing.yaml")
         self.assert_fails([f"--port={self.web}", f"--port=stream={self.stream}"], "relay.yaml")
 
-    def test_port_in_use(self):
+    def test_port_in_use_is_reported(self):
         self.configure()
         with socket.create_server(("127.0.0.1", self.web)):
             self.assert_fails([], f"port {self.web} is in use")
 
-    def test_module_exit_status(self):
+    def test_module_has_same_errors_and_exit_status(self):
         """``python -m relay`` reports errors under the name ``relay``, with the same exit status."""
         script, module = (self.finished(*command, "no-such-command") for command in (SCRIPT, MODULE))
         self.assertEqual((module.returncode, module.stderr), (2, script.stderr))

@@ -107,7 +107,7 @@ class AsyncioClientTests(unittest.TestCase):
 
         return Deferred.fromCoroutine(run())
 
-    def test_cancelling_a_task_takes_the_pull_back(self) -> Deferred[None]:
+    def test_cancelling_task_cancels_call(self) -> Deferred[None]:
         """The provider of a pull whose task was cancelled is stopped."""
 
         async def scenario(shell: Any) -> None:
@@ -131,7 +131,7 @@ class AsyncioClientTests(unittest.TestCase):
 
         return self.run_scenario(scenario)
 
-    def test_a_provider_whose_own_wait_is_cancelled(self) -> Deferred[None]:
+    def test_internally_cancelled_provider_still_replies(self) -> Deferred[None]:
         """Its caller is answered, and need not wait for the deadline."""
 
         async def scenario(shell: Any) -> None:

@@ -115,7 +115,7 @@ class ShellTestCase(unittest.TestCase):
 class CancelTests(ShellTestCase):
     """What only Twisted has."""
 
-    def test_cancelling_a_deferred_takes_the_pull_back(self) -> Deferred[None]:
+    def test_cancelling_deferred_cancels_call(self) -> Deferred[None]:
         """The provider of a pull whose Deferred was cancelled is stopped."""
 
         async def scenario(shell: Any) -> None:

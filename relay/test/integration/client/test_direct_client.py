@@ -261,12 +261,12 @@ class Conversations(TestCase):
         self.node = start_node()
         self.addCleanup(self.node.close)
 
-    def test_on_asyncio(self):
+    def test_conversation_works_on_asyncio(self):
         """In a thread: the reactor may have this one's event loop."""
         scenes: Coroutine[Any, Any, None] = OnAsyncio(self, self.node.tcp).all()
         return deferToThread(asyncio.run, asyncio.wait_for(scenes, 3 * WAIT_S))
 
-    def test_on_twisted(self):
+    def test_conversation_works_on_twisted(self):
         """On the reactor of the tests."""
         return Deferred.fromCoroutine(OnTwisted(self, self.node.tcp).all())
 
@@ -274,7 +274,7 @@ class Conversations(TestCase):
 class WithWorkers(SynchronousTestCase):
     """STUN and TURN are worker 0's alone."""
 
-    def test_each_worker_names_them(self):
+    def test_clients_of_both_workers_get_turn_servers(self):
         """Clients of two workers talk; both are told the servers, and TURN takes the credentials of both."""
         node = start_node(workers=2, direct={"turn": {"addresses": ["127.0.0.1"], "allow": ["127.0.0.1"]}})
         self.addCleanup(node.close)

@@ -91,7 +91,7 @@ class Ether:
 class LateNetwork(SynchronousTestCase):
     """A node that starts before the machine's network."""
 
-    def test_joins_later(self):
+    def test_node_announces_itself_once_network_is_up(self):
         """It announces itself as soon as there is one; and tries no more when it has stopped."""
         for interface in ("", "10.0.0.7"):
             ether = Ether()
@@ -223,7 +223,7 @@ class Finding(ReactorTestCase):
 
         self.drive(body)
 
-    def test_too_many(self):
+    def test_nodes_over_limit_are_not_linked(self):
         """One more than ``nodes_max`` is neither dialled nor let in."""
 
         async def body() -> None:

@@ -93,7 +93,7 @@ class Door(SynchronousTestCase):
         self.assertIn("cluster.members.count_max", str(closed.check(hello(MEMBER))))
         self.assertIn("single-node", str(self.dynamic_members(node=1, peers=PEERS[:1]).check(hello(MEMBER))))
 
-    def test_number_of_another(self):
+    def test_token_cannot_claim_another_nodes_number(self):
         """A token gets no link under the number of who has the secret or another token, until that one is forgotten."""
         voter = self.dynamic_members(node=1, peers=PEERS)
         voter.start((), 1)
@@ -109,7 +109,7 @@ class Door(SynchronousTestCase):
         self.clock.advance(ClusterMembers().forget_s + 1)
         self.assertIsNone(voter.check(other))
 
-    def test_leaves_at_the_end(self):
+    def test_node_leaves_when_its_token_expires(self):
         """Of its token, with a sentence."""
         member = self.dynamic_members(node=MEMBER, token=TOKEN)
         member.start((), 1)
@@ -148,7 +148,7 @@ class Door(SynchronousTestCase):
 class Learners(SynchronousTestCase):
     """The leader's part."""
 
-    def test_come_and_go(self):
+    def test_learners_are_added_and_removed_when_absent(self):
         """Members are added, never promoted, and removed when they have stayed away; other learners are left alone."""
         nodes = GroupCluster(3)
         group = nodes.elect().group()

@@ -75,7 +75,7 @@ class UvEnds(ReactorTestCase):
             await self.later(0.02)
         return node, links
 
-    def test_one_byte(self):
+    def test_stray_byte_ends_only_its_link(self):
         """A byte that somebody puts on a link whose transport waits for the other side ends it, and only it."""
 
         async def body() -> None:
@@ -90,7 +90,7 @@ class UvEnds(ReactorTestCase):
 
         self.drive(body)
 
-    def test_refused_and_not_closed(self):
+    def test_link_that_cannot_flush_is_closed(self):
         """So does one that was told to close when its output is sent, and never can."""
 
         async def body() -> None:

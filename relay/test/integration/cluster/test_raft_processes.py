@@ -76,7 +76,7 @@ class ProcessTests(SynchronousTestCase):
         cluster.nodes[4].start().read()
         cluster.level()
 
-    def test_wrong_files(self):
+    def test_mismatched_configuration_aborts_startup(self):
         """A file that names other voters, another node or another cluster: one clear line, and status 1."""
         cluster = Processes(1)
         self.addCleanup(cluster.close)

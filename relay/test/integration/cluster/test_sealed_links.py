@@ -107,7 +107,7 @@ class Pair:
 class Sealing(SynchronousTestCase):
     """What is sealed, and how."""
 
-    def test_nothing_in_clear(self):
+    def test_commands_are_encrypted_on_the_wire(self):
         """Of commands that pass between two nodes, in either direction, nothing is on the wire."""
         for nodes in ((1, 2), (2, 1)):
             pair = Pair(nodes=nodes)
@@ -119,7 +119,7 @@ class Sealing(SynchronousTestCase):
                 for part in (COMMAND, COMMAND[:8], PROPOSAL[:8], LENGTH.pack(len(PROPOSAL))):
                     self.assertNotIn(part, passed)
 
-    def test_in_clear_without_a_secret(self):
+    def test_frames_are_plain_without_secret(self):
         """Without a secret, which loopback allows, frames are on the wire as they are, and the hello has no key."""
         pair = Pair((b"", b""))
         pair.outgoing.send(BULK, PROPOSAL)
@@ -163,7 +163,7 @@ class Sealing(SynchronousTestCase):
         pair.pump()
         self.assertEqual(pair.got, [b"heartbeat", b"entries"])
 
-    def test_other_keys(self):
+    def test_keys_rotate_without_ending_link(self):
         """Keys change after so many records, and the link goes on."""
         with mock.patch.object(link_module, "RECORDS_MAX", 4):
             pair = Pair()
@@ -184,7 +184,7 @@ class Sealing(SynchronousTestCase):
         self.assertEqual(pair.outgoing._sealer.records_max, link_module.RECORDS_MAX)
         self.assertLessEqual(link_module.RECORDS_MAX, 2**24)
 
-    def test_keys_are_not_kept(self):
+    def test_handshake_secrets_are_discarded(self):
         """Neither end keeps what gave its keys: they would open what was sent before they were stolen."""
         pair = Pair()
         for end in (pair.outgoing, pair.incoming):
@@ -234,7 +234,7 @@ class Tampering(SynchronousTestCase):
         self.assertIn(why, reason)
         self.assertNotIn("\n", reason)
 
-    def test_every_bit(self):
+    def test_any_flipped_bit_ends_link(self):
         """A bit turned over, in the length or behind it, ends the link once the record seems whole, or at once."""
         (record,) = Pair().records(b"frame")
         for bit in range(8 * len(record)):
@@ -254,7 +254,7 @@ class Tampering(SynchronousTestCase):
             pair.incoming.dataReceived(record[:size])
             self.assertEqual((pair.lost()[0], pair.got), ("", []))
 
-    def test_lost_doubled_moved(self):
+    def test_dropped_replayed_or_reordered_record_ends_link(self):
         """A record left out, sent again or moved ends the link behind the last one in its place."""
         one, two, three = Pair().records(b"1", b"2", b"3")
         for sent, good in (
@@ -274,12 +274,12 @@ class Tampering(SynchronousTestCase):
             self.assertTrue(pair.outgoing.ended)
             self.assertIn("after the handshake", pair.lost()[1])
 
-    def test_on_the_other_link(self):
+    def test_records_are_rejected_on_the_other_link(self):
         """Nor do they open on the link of the same two nodes on which it is the acceptor."""
         (record,) = Pair(nodes=(1, 2)).records(b"frame")
         self.ends(Pair(nodes=(2, 1)), record, got=[])
 
-    def test_the_other_direction(self):
+    def test_records_of_other_direction_are_rejected(self):
         """What is sealed with the keys of the acceptor's direction does not open as the dialler's."""
         pair, dialler = Pair(), side(b"s", hello_of(1), anybody, 2)
         acceptor = side(b"s", hello_of(2), anybody)
@@ -292,7 +292,7 @@ class Tampering(SynchronousTestCase):
         self.assertEqual(pair.records(b"frame"), [StreamSealer(1, ours.sending).seal(framed(b"frame"))])
         self.ends(pair, StreamSealer(1, theirs.sending).seal(framed(b"frame")), got=[])
 
-    def test_in_clear(self):
+    def test_unencrypted_frame_is_rejected(self):
         """A frame in clear is none: behind the handshake, or in the read that ends it."""
         self.ends(Pair(), framed(PROPOSAL), framed(b"x" * RECORD_BYTES_MAX), got=[], why="secure channel: a record")
         for added in (framed(PROPOSAL), framed(PROPOSAL)[:9]):
@@ -364,7 +364,7 @@ class Sockets(TestCase):
         self.addCleanup(transport.stop)
         return transport, port
 
-    async def test_nothing_in_clear(self):
+    async def test_commands_are_encrypted_on_real_sockets(self):
         """Of commands that two nodes send one another nothing comes on any of their sockets, and both arrive."""
         wire = bytearray()
         for kind in (IncomingLink, OutgoingLink):

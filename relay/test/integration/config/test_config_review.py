@@ -85,7 +85,7 @@ class CorrectionTests(ReviewCase):
                 f"listeners: [{{address: '{address}'}}]\nauth: {{allow_anonymous: true}}")), address)  # fmt: skip
         self.assertEqual([endpoint_for(each) for each in ("example.org:80", "unix:a", True, "")], [""] * 4)
 
-    def test_wrong_depth(self) -> None:
+    def test_misplaced_setting_gets_its_section(self) -> None:
         """A setting that stands in another section is sent home."""
         self.assertIn("it belongs to the top level", self.told("limits:\n  listeners: []")[0])
         self.assertIn("it belongs to each of listeners", self.told("websocket: {path: /x}")[0])
@@ -134,7 +134,7 @@ class AllAtOnceTests(ReviewCase):
         self.assertIn("did you mean 'Plugin'?", sentences[1])
         self.assertEqual(len(self.flushLoggedErrors(ModuleNotFoundError)), 1)
 
-    def test_folders_and_ports(self) -> None:
+    def test_bad_directory_is_error_and_busy_port_is_note(self) -> None:
         """A folder that cannot be is a mistake; a port that somebody has now is a note."""
         self.assertIn("data: /dev/null is not a directory", " ".join(self.told("data: /dev/null/x")))
         with socket.socket() as taken:
@@ -158,7 +158,7 @@ class PortTests(ConfigCase):
         for wrong, words in (("x", "expected a port"), ("wbe=1", "from: web, stream"), ("70000", "65535")):
             self.assertIn(words, str(self.assertRaises(ConfigError, moved, Config(), [wrong])))
 
-    def test_free_ones(self) -> None:
+    def test_suggested_ports_are_free(self) -> None:
         """What is told can be used as it stands: it moves the listeners to ports that are free."""
         with socket.socket() as one, socket.socket() as other:
             for each in (one, other):
@@ -170,7 +170,7 @@ class PortTests(ConfigCase):
             self.assertEqual(len(free), 2)
             self.assertEqual(list(ports(moved(config, free))), [])
 
-    def test_one_port(self) -> None:
+    def test_tcp6_wildcard_also_claims_ipv4_port(self) -> None:
         """``tcp6`` without an interface is IPv4's port, too."""
         port = free_port()
         text = f"listeners: [{{address: 'tcp:{port}'}}, {{address: 'tcp6:{port}'}}]\nauth: {{allow_anonymous: true}}"
@@ -195,7 +195,7 @@ class PathTests(ConfigCase):
         self.assertEqual(found(f"{folder}/$odd", {}), f"{folder}/$odd")
         self.assertIn("NOWHERE is not set", str(self.assertRaises(ConfigError, found, "$NOWHERE/a", {})))
 
-    def test_of_a_configuration(self) -> None:
+    def test_only_file_settings_are_treated_as_paths(self) -> None:
         """The settings that name files, and no others."""
         loaded = self.load("data: $HERE/data\nlog: {file: '${HERE}/log'}\nchannels: [{pattern: $HERE}]", HERE="/tmp")
         self.assertEqual((loaded.data, loaded.log.file, loaded.channels[0].pattern), ("/tmp/data", "/tmp/log", "$HERE"))

@@ -128,7 +128,7 @@ class CallOutTests(SynchronousTestCase):
             self.assertTrue(self.failureResultOf(waiting, AuthUnavailable).value.temporary)
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_response_size(self):
+    def test_oversized_response_is_cut_off(self):
         """An answer over ``response_bytes_max`` is cut off while it comes."""
         waiting = self.ask(Hello(), response_bytes_max=100)
         response = self.agent.answer(200, b"x" * 60, b"x" * 41, ends=False)
@@ -138,7 +138,7 @@ class CallOutTests(SynchronousTestCase):
         response = self.agent.answer(200, b'{"user": "ann"}'.ljust(100))
         self.assertEqual(self.successResultOf(waiting).user, "ann")
 
-    def test_slow_body(self):
+    def test_timeout_covers_response_body(self):
         """The time-out is for the whole answer."""
         waiting = self.ask(Hello(), timeout_s=2)
         response = self.agent.answer(200, b"{", ends=False)
@@ -247,7 +247,7 @@ class RealServerTests(TestCase):
         self.assertEqual(again.user, "bob")
         self.assertEqual(self.issuer.asked, ["/keys"])
 
-    async def test_call_out(self) -> None:
+    async def test_url_decides_login(self) -> None:
         """A hello is decided by the URL."""
         authentication = self.authentication(http=(CallOut(url=self.url("/auth")),))
         found: Any = authentication.identify(Hello(user="ann", password="right"), FakePeer())
@@ -259,7 +259,7 @@ class RealServerTests(TestCase):
         error = await self.assertFailure(Deferred.fromCoroutine(found), Unauthenticated)
         self.assertEqual(str(error), "not with that password")
 
-    async def test_closed_connections(self) -> None:
+    async def test_request_is_retried_on_new_connection(self) -> None:
         """A server closes kept connections when the next question comes on them: it is asked on a new one."""
         authentication = self.authentication(http=(CallOut(url=self.url("/auth")),))
 
@@ -273,7 +273,7 @@ class RealServerTests(TestCase):
         self.assertEqual([await ask() for _ in range(3)], ["ann"] * 3)
         self.assertEqual(self.issuer.closed, 2)
 
-    async def test_nobody_listens(self) -> None:
+    async def test_unreachable_url_leaves_login_undecided(self) -> None:
         """A URL where nobody is cannot decide."""
         url = self.url("/auth")
         await self.port.stopListening()
@@ -291,21 +291,21 @@ class RealServerTests(TestCase):
         self.assertEqual((await self.fetched("/redirect")).status, 302)
         self.assertEqual(self.issuer.asked, ["/redirect"])
 
-    async def test_endless_answer(self) -> None:
+    async def test_endless_response_closes_connection(self) -> None:
         """An answer that is too large is cut off, and the connection with it; its status is known."""
         answer = await self.fetched("/endless")
         self.assertEqual((answer.status, answer.problem), (200, "the answer has more than 10000 bytes"))
         self.assertLessEqual(len(answer.body), 10_000)
         await self.gone(0)
 
-    async def test_endless_refusal(self) -> None:
+    async def test_refusal_counts_despite_endless_body(self) -> None:
         """A refusal is one however long its text is."""
         found: Any = self.authentication(http=(CallOut(url=self.url("/refusal")),)).identify(Hello(), FakePeer())
         error = await self.assertFailure(Deferred.fromCoroutine(found), Unauthenticated)
         self.assertEqual(str(error), "x" * REASON_CHARACTERS_MAX)
         await self.gone(0)
 
-    async def test_no_answer(self) -> None:
+    async def test_timeout_closes_connection(self) -> None:
         """After the time-out the connection is closed."""
         waiting = Deferred.fromCoroutine(self.fetched("/hang", timeout_s=0.05))
         await self.assertFailure(waiting, FetchFailed)

@@ -86,7 +86,7 @@ class Killed(SynchronousTestCase):
             self.assertEqual(certain | cut_off, set(range(MESSAGES)))
             self.assertGreater(len(certain), MESSAGES // 2)
 
-    def test_what_else_is_kept(self):
+    def test_queue_state_survives_kill(self):
         """Deliveries, dead messages with their reason, a pause, an inbox, and what is scheduled."""
 
         async def before() -> None:

@@ -89,7 +89,7 @@ class Stalled(TestCase):
             self.assertEqual(arrived[-1], STATES, scheme)
             self.assertLess(len(arrived), ARRIVE_MAX, scheme)
 
-    async def test_input_to_a_handler(self) -> None:
+    async def test_unacknowledged_pushes_reach_handler(self) -> None:
         """Pushes without an answer reach code in the node, over datagrams too; too large a one is refused here."""
         moves: list[tuple[str, bytes]] = []
         refused: list[str] = []
@@ -111,7 +111,7 @@ class Stalled(TestCase):
             await client.close()
         self.assertEqual(moves, [])
 
-    async def test_too_large_for_a_datagram(self) -> None:
+    async def test_oversized_unreliable_message_is_reported_as_skipped(self) -> None:
         """A client over UDP is told that something unreliable was left out; the session goes on, and can be resumed."""
         arrived: list[bytes] = []
         gaps: list[int] = []
@@ -132,7 +132,7 @@ class Stalled(TestCase):
             await self.node.turn()
         await client.close()
 
-    async def test_a_close_is_quick(self) -> None:
+    async def test_close_is_quick_on_every_transport(self) -> None:
         """Over whatever transport, also those that have no end of their own."""
         options = ClientOptions(tls=TlsFiles(ca=self.node.certificate))
         for scheme in ("tcp", "udp", "udps", "kcp", "quic"):
@@ -145,7 +145,7 @@ class Stalled(TestCase):
                 took.append(reactor.seconds() - began)
             self.assertLess(min(took), 1.0, scheme)
 
-    async def test_others_are_not_left_out(self) -> None:
+    async def test_messages_without_key_all_arrive(self) -> None:
         """Messages without a key arrive, each."""
         arrived, left_out = await self.stall("tcp", 40)
         self.assertEqual((len(arrived), left_out), (41, 0))

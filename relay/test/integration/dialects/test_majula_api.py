@@ -83,7 +83,7 @@ class Requests(WebCase):
         failed["error"] = "RPC to calc on node1 failed"
         self.assertEqual(self.said(second), (200, said | failed))
 
-    def test_built_in(self) -> None:
+    def test_init_provider_has_builtin_functions(self) -> None:
         """The provider ``init`` has Majula's functions; a procedure takes the place of a sample."""
 
         def result(fun: str, **args: object) -> object:
@@ -148,7 +148,7 @@ class Admitted(WebCase):
         self.pass_time(1.2)
         self.assertEqual(self.said(wrong)[0], 401)
 
-    def test_this_machine(self) -> None:
+    def test_local_client_has_anonymous_access(self) -> None:
         """It needs no key where anonymous clients need none, and may no more than they."""
         for sections, status in (
             ({"auth": Auth(anonymous=Anonymous(permissions=Permit()))}, 403),
@@ -230,7 +230,7 @@ class Packages(WebCase):
         calc.send({"method": "UNREGISTER_RPC", "fun": "add"})
         self.assertIn("no provider", ann.send(rpc("add", "calc"))[0]["detail"])
 
-    def test_other_node(self) -> None:
+    def test_call_for_other_node_reaches_its_user(self) -> None:
         """A call for another node goes to its user; only so many wait."""
         self.use(limits=Limits(pending_pulls_max=1))
         ann, far = self.socket("/majula/ws/ann"), self.core.guest("majula:node2")

@@ -77,7 +77,7 @@ class SocketTests(TestCase):
 
         return await deferToThread(run)
 
-    async def test_large_bodies(self):
+    async def test_large_bodies_stream_both_ways(self):
         """Bodies larger than any buffer pass both ways on one connection, and the node does not keep them."""
 
         def exchange(connection: http.client.HTTPConnection) -> tuple[bytes, int]:
@@ -94,7 +94,7 @@ class SocketTests(TestCase):
         self.assertEqual(await self.call(exchange), (b"%d" % LARGE, LARGE))
         self.assertLess(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 - before, GROWTH_MAX)
 
-    async def test_refusal_is_read(self):
+    async def test_client_can_read_rejection_of_large_upload(self):
         """Who sends too much reads why: no reset overtakes the refusal."""
 
         def send(connection: http.client.HTTPConnection) -> int:

@@ -320,7 +320,7 @@ class CommandTests(SynchronousTestCase):
 class WorkerTests(SynchronousTestCase):
     """A node of two processes is one to its operators."""
 
-    def test_all_workers(self) -> None:
+    def test_controls_apply_to_all_workers(self) -> None:
         """Clients of both are sent away and counted; a stopped listener is stopped at both; both write more."""
         node = NodeProcess(merged(CONFIG, {"workers": 2}))
         self.addCleanup(node.close)

@@ -89,7 +89,7 @@ class StartCase(SynchronousTestCase):
 class FailingTests(StartCase):
     """One line, in the foreground and as a daemon."""
 
-    def test_ports_in_use(self) -> None:
+    def test_port_in_use_suggests_working_fix(self) -> None:
         """It says what to do, and that works."""
         file = self.configure()
         with socket.socket() as one, socket.socket() as other:
@@ -105,14 +105,14 @@ class FailingTests(StartCase):
             process.terminate()
             self.assertEqual(process.wait(WAIT_S), 0)
 
-    def test_wrong_words(self) -> None:
+    def test_usage_errors_are_not_hidden_by_help(self) -> None:
         """A mistake on the command line or in the file is not lost in twistd's help."""
         self.assertEqual(self.fails("-n", "relay", "--prot=1"), "relay: option --prot not recognized")
         self.assertIn("--config=relay.yaml", self.fails("-n", "relay", "relay.yaml"))
         file = self.configure(limts={})
         self.assertIn("did you mean limits?", self.fails("relay", f"--config={file}"))
 
-    def test_as_a_daemon(self) -> None:
+    def test_daemon_reports_late_errors_on_terminal(self) -> None:
         """Also what is found only when the daemon has left the terminal is told there, whole."""
         file = self.configure()
         (self.folder / "data").mkdir()
@@ -125,7 +125,7 @@ class FailingTests(StartCase):
 class BannerTests(SynchronousTestCase):
     """The commands that a terminal shows."""
 
-    def test_real_addresses(self) -> None:
+    def test_banner_addresses_reach_the_node(self) -> None:
         """They lead to this node, wherever it listens, and bring a token where one is needed."""
         self.assertNotIn("export", banner(Config()))
         web = Listener(address="tcp6:81", protocols=("http", "websocket"))
@@ -138,7 +138,7 @@ class BannerTests(SynchronousTestCase):
         shown = banner(Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret="s" * 32),))), "", "/etc/relay.yaml")
         self.assertRegex(shown, r"export RELAY_TOKEN=\$\(.*relay token create ann --config /etc/relay.yaml\)")
 
-    def test_console_without_a_terminal(self) -> None:
+    def test_banner_explains_console_key_without_terminal(self) -> None:
         """Without a sign-in link, it says which key opens the console, or how to get one."""
         backend, operator = (
             ApiKey(name=name, role=role, hash="sha256$" + "0" * 64)
@@ -149,7 +149,7 @@ class BannerTests(SynchronousTestCase):
         self.assertIn("with the API key of ops\n", banner(Config(api=Api(keys=(backend, operator))), "", "relay.yaml"))
         self.assertNotIn("API key", banner(Config(), "#ticket"))
 
-    def test_reachability_and_files(self) -> None:
+    def test_banner_shows_reachability_and_paths(self) -> None:
         """It says whether other hosts can connect, and where the configuration and the data are."""
         self.assertIn("from this machine only; in a container", banner(Config()))
         config = Config(data="/var/lib/relay", listeners=(Listener(name="web", address="tcp:8080"),))
@@ -183,7 +183,7 @@ class FirstStartTests(StartCase):
 class RunningTests(StartCase):
     """What a start leaves behind, and a stop."""
 
-    def test_pid_file(self) -> None:
+    def test_pid_file_is_default_only_for_daemon(self) -> None:
         """None in the foreground, unless it is asked for; a daemon has one."""
         file = self.configure()
         for words, name in ((["-n"], ""), (["-n", "--pidfile=my.pid"], "my.pid"), ([], "twistd.pid")):
@@ -197,7 +197,7 @@ class RunningTests(StartCase):
             while list(self.folder.glob("*.pid")) and time.monotonic() < deadline:
                 time.sleep(0.02)
 
-    def test_another_user(self) -> None:
+    def test_node_owns_its_data_after_switching_user(self) -> None:
         """Started as root, the node owns its data, and says which certificates it could not read again."""
         require("root")
         self.folder.chmod(0o755)
@@ -217,12 +217,12 @@ class RunningTests(StartCase):
         self.assertIn("may not read key.pem: when the certificate is renewed, the old one stays in use", said)
         self.assertEqual({each.stat().st_uid for each in (self.folder / "data").iterdir()}, {nobody.pw_uid})
 
-    def test_time_to_stop(self) -> None:
+    def test_node_stops_within_docker_grace_period(self) -> None:
         """With clients that do not leave by themselves a node ends before docker kills it."""
         timing = Timing()
         self.assertLess(timing.unready_s + GOODBYES_S_MAX + timing.close_timeout_s, DOCKER_STOP_S - 1)
 
-    def test_no_descriptors(self) -> None:
+    def test_descriptor_exhaustion_is_logged_and_survived(self) -> None:
         """When the system gives no more, the log says so, with the cure; afterwards the node goes on."""
         prlimit = require("prlimit")
         node = NodeProcess()
@@ -236,7 +236,7 @@ class RunningTests(StartCase):
             client.close()
         node.wait_until(node.ready)
 
-    def test_not_ready_first(self) -> None:
+    def test_stopping_node_reports_unready_before_closing(self) -> None:
         """A stopping node says so at ``/readyz`` before it takes no more connections."""
         node = NodeProcess({"timing": {"unready_s": 4.0}})
         self.addCleanup(node.close)

@@ -62,7 +62,7 @@ class ServerCase(SynchronousTestCase):
 class RelayServerTests(ServerCase):
     """The context manager."""
 
-    def test_application_configuration(self):
+    def test_application_file_applies_without_its_ports_and_paths(self):
         """The file's permissions apply, but not its ports, paths or key, nor the developer's variables."""
 
         async def subscribe(server):
@@ -89,7 +89,7 @@ class RelayServerTests(ServerCase):
         self.assertEqual(offsets, [1, 2])
         self.assertIn("is running", caught.exception.__notes__[0])
 
-    def test_invalid_settings(self):
+    def test_invalid_settings_suggest_a_fix(self):
         self.assertIn("did you mean limits", str(self.assertRaises(errors.ConfigError, RelayServer, {"limts": {}})))
         server = RelayServer({"limits": {"conections_max": 1}})
         self.assertIn("did you mean connections_max", str(self.assertRaises(StartupError, server.start)))
@@ -121,7 +121,7 @@ def is_running(pid):
 class PluginTests(ServerCase):
     """The fixture, found by pytest through the entry point."""
 
-    def test_fixture(self):
+    def test_pytest_fixture_runs_node_and_shows_its_log(self):
         (self.directory / "test_app.py").write_text(TESTS)
         (self.directory / "pytest.ini").write_text("[pytest]\nrelay_config = relay.yaml\n")
         output = subprocess.run(

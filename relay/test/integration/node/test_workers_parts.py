@@ -77,7 +77,7 @@ class WorkTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual(self.heard, [42, (Full, "not_done"), (NotFound, "not_done")])
 
-    def test_before_the_link(self) -> None:
+    def test_early_requests_wait_for_link(self) -> None:
         """Who is asked early is asked when it is there; not more than so many wait."""
         self.patch(internal_rpc, "EARLY_MAX", 2)
         self.cluster.part(2)
@@ -123,13 +123,13 @@ class TellingTests(SynchronousTestCase):
         self.telling.tell([append], lambda: heard.append(offset))
         return heard
 
-    def test_all_in_order(self) -> None:
+    def test_publications_reach_workers_in_order(self) -> None:
         """Whoever has members gets each, and the publisher hears at once while the link takes it."""
         self.assertEqual([self.tell(offset) for offset in (1, 2, 3)], [[1], [2], [3]])
         self.cluster.settle()
         self.assertEqual((self.there, [row[3].offset for row in self.here]), ([1, 2, 3], [1, 2, 3]))
 
-    def test_a_slow_worker(self) -> None:
+    def test_slow_worker_slows_publishers_without_loss(self) -> None:
         """It slows the publishers down, and loses nothing."""
         self.patch(history_fanout, "CROWDED_BYTES", 1000)
         self.cluster.transports[1].held.add(2)
@@ -143,7 +143,7 @@ class TellingTests(SynchronousTestCase):
         self.cluster.settle(0.2)
         self.assertEqual((heard, self.there), ([2], [1, 2]))
 
-    def test_given_up(self) -> None:
+    def test_silent_worker_is_notified_of_gap(self) -> None:
         """One that was silent hears that it has missed something; one that comes for the first time does not."""
         self.telling.back(1)
         self.cluster.settle()
@@ -153,7 +153,7 @@ class TellingTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual(self.there, [0])
 
-    def test_when_known(self) -> None:
+    def test_read_waits_until_worker_state_is_known(self) -> None:
         """Who reads is answered when it is known what it has."""
         known: list[int] = []
         version = self.cluster.messages[2].interest.version
@@ -165,7 +165,7 @@ class TellingTests(SynchronousTestCase):
         self.cluster.settle(0.1)
         self.assertEqual(known, [1, 2])
 
-    def test_when_it_begins_anew(self) -> None:
+    def test_restarted_worker_is_not_waited_for(self) -> None:
         """Nobody waits for what a worker had in an earlier life."""
         known: list[int] = []
         self.telling.when_known(1, 1_000_000, lambda: known.append(1))
@@ -248,7 +248,7 @@ class SocketTests(SynchronousTestCase):
             sockets.keep([])
             self.assertEqual({each.fileno() for each in (own, *others)}, {-1})
 
-    def test_given_up(self) -> None:
+    def test_absent_workers_port_goes_to_others(self) -> None:
         """The port of a worker that is away goes to the others, and it gets one again."""
         sockets = SharedSockets(2)
         self.addCleanup(sockets.keep, ())
@@ -302,7 +302,7 @@ class MqttTests(SynchronousTestCase):
 class PageTests(SynchronousTestCase):
     """Connections that another worker passes on to worker 0."""
 
-    def test_behind_a_proxy(self) -> None:
+    def test_proxied_clients_are_counted_instead_of_proxy(self) -> None:
         """They are counted for the proxy's clients, and never for the proxy, which would be refused one day."""
         door = Door("relay", "websocket", proxies=Proxies(trusted=("10.0.0.1",)))
         transport = WireTransport()
@@ -331,7 +331,7 @@ class PageTests(SynchronousTestCase):
                 self.assertEqual((address, near.ended), ("folder/pages", "lost"))
         self.assertEqual([each["error"] for each in lines], ["no such socket"])
 
-    def test_a_client_that_takes_nothing(self) -> None:
+    def test_stalled_client_is_aborted_after_close(self) -> None:
         """It is cut off a while after worker 0 has closed its side."""
         door = Door()
         passage, near, far = ClientEnd(b"head", door.listener_context), WireTransport(), WireTransport()
@@ -347,7 +347,7 @@ class PageTests(SynchronousTestCase):
 class CrewTests(SynchronousTestCase):
     """Worker 0 keeps the others running."""
 
-    def test_no_room(self) -> None:
+    def test_worker_start_is_retried_after_resource_limit(self) -> None:
         """One that cannot be started, as there are too many files or processes, is started later."""
 
         def full() -> Any:

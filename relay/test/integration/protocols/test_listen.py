@@ -191,7 +191,7 @@ class KindsOfAddressTests(ListenCase):
         await service.stop_accepting()
         self.assertRaises(FileNotFoundError, os.stat, path)
 
-    async def test_reuse_port(self):
+    async def test_two_listeners_share_port_with_reuse_port(self):
         """Two listeners share a port; both adopt a socket with SO_REUSEPORT."""
         one = self.start(reuse_port=True)
         two = self.start(f"tcp:{one.port()}:interface=127.0.0.1", reuse_port=True)
@@ -200,7 +200,7 @@ class KindsOfAddressTests(ListenCase):
         await one.stop_accepting()
         self.assertEqual(await self.served(f"tcp:127.0.0.1:{two.port()}"), "tcp")
 
-    async def test_one_port(self):
+    async def test_one_port_serves_all_protocols(self):
         """Page, WebSocket and both stream forms on one port."""
         service = self.start(protocols=("relay", "http", "websocket"))
         address = f"tcp:127.0.0.1:{service.port()}"
@@ -212,7 +212,7 @@ class KindsOfAddressTests(ListenCase):
         caller.send(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         self.assertTrue((await caller.over).endswith(b"the page"))
 
-    async def test_tls(self):
+    async def test_tls_listener_serves_twisted_client(self):
         """A listener with TLS, to Twisted's own client."""
         service = self.start(tls=self.certified())
         self.assertEqual(await self.served(f"ssl:127.0.0.1:{service.port()}"), "tls")
@@ -221,12 +221,12 @@ class KindsOfAddressTests(ListenCase):
 class InTheWayTests(ListenCase):
     """What stops a listener, as one line."""
 
-    def test_in_use(self):
+    def test_port_in_use_is_reported(self):
         """A port that somebody has."""
         service = self.start()
         self.assertIn("ddress already in use", self.refusal(self.service(f"tcp:{service.port()}:interface=127.0.0.1")))
 
-    def test_in_use_shared(self):
+    def test_port_held_exclusively_is_reported(self):
         """A port that somebody has who does not share it."""
         service = self.start()
         other = self.service(f"tcp:{service.port()}:interface=127.0.0.1", reuse_port=True)
@@ -236,7 +236,7 @@ class InTheWayTests(ListenCase):
         """A Unix socket where files cannot be made."""
         self.assertIn("cannot listen on unix:/proc/", self.refusal(self.service("unix:/proc/relay.sock")))
 
-    def test_not_an_address(self):
+    def test_invalid_address_is_reported(self):
         """Addresses that Twisted does not know, ports that are none."""
         for address in ("8000", "tcp", "tcp:x", "tcp:99999999", "carrier:pigeon", "tcp:0:interface=999.1.1.1"):
             self.assertIn(address, self.refusal(self.service(address)), address)
@@ -279,7 +279,7 @@ class InTheWayTests(ListenCase):
 class LiveTests(ListenCase):
     """A listener that runs."""
 
-    async def test_stop_and_start(self):
+    async def test_stopped_listener_keeps_connections_and_restarts(self):
         """A stopped listener refuses, its connections stay; started again it serves."""
         service = self.start()
         port = service.port()
@@ -304,14 +304,14 @@ class LiveTests(ListenCase):
         self.addCleanup(self.stop, service)
         self.assertEqual(service.port(), port)
 
-    async def test_closed_at_once(self):
+    async def test_rejected_connection_is_closed_silently(self):
         """A connection that is not admitted is closed without a byte."""
         service = self.start()
         self.gate.refuse["127.0.0.1"] = kinds.UNAUTHORIZED
         caller = await self.call(f"tcp:127.0.0.1:{service.port()}")
         self.assertEqual(await caller.over, b"")
 
-    async def test_configured_again(self):
+    async def test_reconfiguration_keeps_socket(self):
         """Other limits and options count for connections to come; the socket stays."""
         service = self.start(protocols=("websocket", "relay"))
         old = service.listener_context.listener
@@ -342,7 +342,7 @@ class LiveTests(ListenCase):
             self.assertFalse(service.reconfigure(changed, Limits(connections_max=1), Timing(), Slow()))
             self.assertEqual((service.listener_context.listener, service.listener_context.limits), (old, Limits()))
 
-    async def test_accept_rate(self):
+    async def test_connections_over_accept_rate_are_closed(self):
         """More connections a second than ``accepts_per_s_max`` are closed; the others are served."""
         service = self.start(limits=Limits(accepts_per_s_max=3))
         callers = [await self.call(f"tcp:127.0.0.1:{service.port()}") for _ in range(30)]
@@ -366,7 +366,7 @@ class LiveTests(ListenCase):
         caller.send(b"x" * 300_000)
         self.assertTrue((await caller.over).endswith(b"goodbye"))
 
-    async def test_autobahns_client(self):
+    async def test_autobahn_client_interoperates(self):
         """Autobahn's client: handshake, messages, and a close with our code."""
         service = self.start(protocols=("http", "websocket"))
         frame = encode_frame(publication())

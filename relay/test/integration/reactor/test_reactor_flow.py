@@ -113,7 +113,7 @@ class ProducerTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_error_in_resume(self) -> None:
+    def test_error_in_resume_closes_connection(self) -> None:
         """An error of resumeProducing is logged and closes the connection with itself as the reason."""
 
         class Fails(Puller):
@@ -171,7 +171,7 @@ class TlsTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_start_tls(self) -> None:
+    def test_start_tls_encrypts_connection(self) -> None:
         """After startTLS both sides read what the other writes, the wire is encrypted, and each knows of it."""
         certificate = make_certificate()
 

@@ -98,7 +98,7 @@ class JoinedOutputTests(SynchronousTestCase):
 
     @settings(max_examples=150, deadline=None)
     @given(st.lists(steps, max_size=30))
-    def test_same_bytes_as_plain(self, script: list[tuple[str, Any]]) -> None:
+    def test_bytes_match_plain_writes(self, script: list[tuple[str, Any]]) -> None:
         """Whatever is written and however full the kernel is, it gets the bytes that plain writes would give it."""
         kernel, loop = Kernel(), OneTurn()
         output = output_over(kernel, loop)
@@ -123,7 +123,7 @@ class JoinedOutputTests(SynchronousTestCase):
 
     @settings(max_examples=50, deadline=None)
     @given(st.lists(st.binary(min_size=1, max_size=64), min_size=1, max_size=50))
-    def test_one_send_a_turn(self, written: list[bytes]) -> None:
+    def test_small_writes_become_one_send_per_iteration(self, written: list[bytes]) -> None:
         """What is written in one turn and is short is one send at its end, and nothing before."""
         kernel, loop = Kernel(), OneTurn()
         output = output_over(kernel, loop)
@@ -133,7 +133,7 @@ class JoinedOutputTests(SynchronousTestCase):
         loop.end()
         self.assertEqual(kernel.sends, [b"".join(written)])
 
-    def test_much_is_sent_at_once(self) -> None:
+    def test_large_output_is_sent_immediately(self) -> None:
         """More than 64 KiB do not wait for the end of the turn."""
         kernel, loop = Kernel(), OneTurn()
         output = output_over(kernel, loop)
@@ -142,7 +142,7 @@ class JoinedOutputTests(SynchronousTestCase):
         output.write(b"b")
         self.assertEqual(kernel.sends, [b"a" * FLUSH_BYTES + b"b"])
 
-    def test_waits_for_the_kernel_joined(self) -> None:
+    def test_output_is_coalesced_while_kernel_is_full(self) -> None:
         """While the kernel is full nothing is handed over; then all of it is, in one piece."""
         kernel, loop = Kernel(), OneTurn()
         output = output_over(kernel, loop)
@@ -158,7 +158,7 @@ class JoinedOutputTests(SynchronousTestCase):
         self.assertEqual(kernel.sends, [b"first", b"x" * 3 * JOIN_BYTES_MAX])
         self.assertEqual(output.unsent, 0)
 
-    def test_only_bytes(self) -> None:
+    def test_only_bytes_can_be_written(self) -> None:
         """Anything but bytes is refused where it is written, and nothing of a sequence is sent then."""
         kernel, loop = Kernel(), OneTurn()
         output = output_over(kernel, loop)
@@ -206,7 +206,7 @@ class TurnTests(ReactorTestCase):
         self.assertEqual(seen, ["second"])
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_before_the_sends(self) -> None:
+    def test_turn_end_writes_join_the_same_send(self) -> None:
         """What a callable writes goes out in the send of the turn in which it was asked for."""
 
         async def body() -> None:
@@ -249,7 +249,7 @@ class JoinedOverSocketTests(ReactorTestCase):
 
     @settings(max_examples=15, deadline=None)
     @given(st.lists(st.lists(pieces, max_size=6), min_size=1, max_size=6))
-    def test_same_bytes_as_plain(self, turns: list[list[bytes]]) -> None:
+    def test_bytes_match_plain_writes(self, turns: list[list[bytes]]) -> None:
         """What is written in several turns arrives as it was written."""
         case = JoinedOverSocketTests("runTest")
         case.setUp()
@@ -267,7 +267,7 @@ class JoinedOverSocketTests(ReactorTestCase):
         case.drive(body)
         case.doCleanups()
 
-    def test_full_socket(self) -> None:
+    def test_full_socket_loses_no_bytes(self) -> None:
         """One piece a turn until the kernel takes a part of one, or none: each byte arrives once, in its place."""
 
         async def body() -> None:
@@ -287,7 +287,7 @@ class JoinedOverSocketTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_compiled_send(self) -> None:
+    def test_compiled_code_sends_single_pieces(self) -> None:
         """Compiled code, where there is any, sends a single piece itself, and leaves several to the stream."""
 
         async def body() -> None:

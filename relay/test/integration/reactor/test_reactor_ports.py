@@ -81,7 +81,7 @@ class PortTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_refused_by_factory(self) -> None:
+    def test_connection_without_protocol_is_closed(self) -> None:
         """A connection for which the factory has no protocol, or fails to build one, is closed."""
 
         class Refusing(Recorders):
@@ -101,7 +101,7 @@ class PortTests(ReactorTestCase):
         self.drive(body)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_listens_again(self) -> None:
+    def test_failed_listener_is_replaced(self) -> None:
         """A listener that uvloop gave up after a failed accept is noticed, logged and replaced."""
         self.patch(port_module, "_CHECK_INTERVAL_S", 0.02)
 
@@ -146,7 +146,7 @@ class PortTests(ReactorTestCase):
 class AdoptTests(ReactorTestCase):
     """Sockets that somebody else made."""
 
-    def test_shared_port(self) -> None:
+    def test_adopted_sockets_share_port(self) -> None:
         """Two adopted sockets with SO_REUSEPORT share an address, and both serve."""
         number = free_port()
 
@@ -192,7 +192,7 @@ class AdoptTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_connection_aborted(self) -> None:
+    def test_early_abort_closes_adopted_connection(self) -> None:
         """One that is aborted before uvloop has it is closed."""
 
         async def body() -> None:
@@ -278,7 +278,7 @@ class ConnectorTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_bind_address(self) -> None:
+    def test_connection_uses_bind_address(self) -> None:
         """The connection comes from the address that was asked for; one that is taken is an error."""
         number = free_port()
 

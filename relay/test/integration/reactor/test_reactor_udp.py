@@ -110,7 +110,7 @@ class UdpTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_stop_at_once(self) -> None:
+    def test_port_can_stop_in_first_iteration(self) -> None:
         """A port can be stopped in the turn in which it began."""
 
         async def body() -> None:

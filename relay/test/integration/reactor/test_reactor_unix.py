@@ -109,11 +109,11 @@ class UnixTests(ReactorTestCase):
         """Descriptors arrive in order, and each before the bytes that were sent with it."""
         self.descriptors_pass(DescriptorRecorder)
 
-    def test_descriptors_paused(self) -> None:
+    def test_descriptors_wait_for_paused_protocol(self) -> None:
         """They wait for a protocol that paused in connectionMade."""
         self.descriptors_pass(PausedDescriptorRecorder)
 
-    def test_descriptor_into_full_socket(self) -> None:
+    def test_descriptor_stays_in_order_on_full_socket(self) -> None:
         """A descriptor that is sent while the kernel is full arrives after what was written before it."""
 
         async def body() -> None:
@@ -133,7 +133,7 @@ class UnixTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_descriptor_without_byte(self) -> None:
+    def test_more_descriptors_than_bytes_close_connection(self) -> None:
         """More descriptors than bytes close the connection."""
 
         async def body() -> None:
@@ -143,7 +143,7 @@ class UnixTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_stray_descriptor(self) -> None:
+    def test_unwanted_descriptor_is_closed(self) -> None:
         """A descriptor for a protocol that takes none is closed: its other end sees that."""
 
         async def body() -> None:

@@ -164,7 +164,7 @@ class StreamTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_nothing_after_lose_connection(self) -> None:
+    def test_no_data_is_delivered_after_lose_connection(self) -> None:
         """After loseConnection nothing more is delivered, and resuming does not change that."""
 
         async def body() -> None:
@@ -180,7 +180,7 @@ class StreamTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_write_after_lost(self) -> None:
+    def test_write_after_connection_loss_is_ignored(self) -> None:
         """Writing to a lost connection is ignored, and losing it again too."""
 
         async def body() -> None:
@@ -196,7 +196,7 @@ class StreamTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_log_prefix(self) -> None:
+    def test_log_events_carry_protocol_prefix(self) -> None:
         """What is logged while a protocol runs carries its prefix, and what is logged later does not."""
         seen: list[Any] = []
 
@@ -256,7 +256,7 @@ class ClosingTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_error_in_data_received(self) -> None:
+    def test_error_in_data_received_closes_connection(self) -> None:
         """An error of dataReceived is logged and closes the connection with itself as the reason."""
 
         class Fails(Recorder):
@@ -272,7 +272,7 @@ class ClosingTests(ReactorTestCase):
         self.drive(body)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_error_in_connection_lost(self) -> None:
+    def test_error_in_connection_lost_is_logged(self) -> None:
         """An error of connectionLost is logged, and the reactor goes on."""
 
         class Fails(Recorder):
@@ -289,7 +289,7 @@ class ClosingTests(ReactorTestCase):
         self.drive(body)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_half_close(self) -> None:
+    def test_half_closed_peer_can_still_reply(self) -> None:
         """Each side closes its writing when all is written; the other reads it all and may answer."""
 
         async def body() -> None:
@@ -313,7 +313,7 @@ class ClosingTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_half_close_of_others(self) -> None:
+    def test_half_close_closes_unaware_protocol(self) -> None:
         """A protocol that knows nothing of half-closes is closed when its peer half-closes."""
 
         async def body() -> None:
@@ -324,7 +324,7 @@ class ClosingTests(ReactorTestCase):
 
         self.drive(body)
 
-    def test_no_cycles(self) -> None:
+    def test_lost_connection_leaves_no_reference_cycles(self) -> None:
         """A lost connection is gone from memory without the help of the garbage collector."""
 
         async def body() -> None:
@@ -356,7 +356,7 @@ class ClosingTests(ReactorTestCase):
 class PluginTests(SynchronousTestCase):
     """What twistd sees."""
 
-    def test_imports_nothing(self) -> None:
+    def test_listing_reactors_imports_nothing(self) -> None:
         """twistd lists the reactor without importing uvloop or relay."""
         script = (
             "import sys, twisted.application.reactors as r\n"

@@ -79,14 +79,14 @@ class RoomTests(SynchronousTestCase):
         self.assertEqual(self.publish(10), "2 NoneType None")
         self.assertNotIn("relay.db.room", os.listdir(os.path.dirname(self.path)))
 
-    def test_broken_disk(self) -> None:
+    def test_disk_error_ends_process(self) -> None:
         """An error of the disk is none of room: the process ends."""
         self.assertEqual(self.publish(10), "1 NoneType None")
         with self.failing("EIO", "-wal"):
             self.assertEqual(self.publish(10), "")
         self.assertRegex(self.child.communicate()[1], "StoreFailed: .*disk I/O error\n$")
 
-    def test_shared_memory(self) -> None:
+    def test_no_space_for_log_index_is_not_fatal(self) -> None:
         """Neither does want of room for the log's index end the process; what was refused then is not there after a
         crash, though all of it was in the log."""
         self.assertEqual(self.publish(10), "1 NoneType None")

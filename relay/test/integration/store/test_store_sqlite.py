@@ -106,7 +106,7 @@ class RestartTests(FileCase):
         self.assertEqual(await self.page(store), before)
         self.assertEqual(await self.append(store, self.publication(**fields), self.publication()), [6, 7])
 
-    async def test_offsets_after_trimming(self) -> None:
+    async def test_offsets_continue_after_trimming_and_restart(self) -> None:
         """Offsets go on after a restart when everything was trimmed, or has expired, before it."""
         store = self.store()
         await self.append(store, self.publication(retention=Retention(age_ms_max=5)))
@@ -144,7 +144,7 @@ class RestartTests(FileCase):
         store = self.restarted(store)
         self.assertEqual(store.writer.budget.realms, held)
 
-    async def test_purge_of_much(self) -> None:
+    async def test_large_purge_survives_restart(self) -> None:
         """What a purge left for trimming does not come back after a restart, and goes in steps."""
         store = self.store(trim_rows=10)
         await self.append(store, *[self.publication() for _ in range(35)])
@@ -168,7 +168,7 @@ class RestartTests(FileCase):
 class FullTests(FileCase):
     """No room."""
 
-    async def test_file_limit(self) -> None:
+    async def test_file_limit_rejects_writes_until_space_is_freed(self) -> None:
         """At the limit of the file what is new is refused; settling makes room, without a restart."""
         store = self.store(file_bytes_max=1_048_576)
         numbers: list[int] = []
@@ -189,7 +189,7 @@ class FullTests(FileCase):
         self.assertEqual({each.error for each in settled}, {None})
         self.assertEqual(await self.put(store, self.message(bytes(5000))), [len(numbers) + 1])
 
-    async def test_disk_full(self) -> None:
+    async def test_full_disk_assigns_no_offsets(self) -> None:
         """A transaction that the disk has no room for gives no offsets; what makes room is done all the same."""
         self.faulty()
         store = self.store()
@@ -222,7 +222,7 @@ class FullTests(FileCase):
         held = dict(store.writer.budget.realms)
         self.assertEqual(self.restarted(store).writer.budget.realms, held)
 
-    async def test_disk_full_at_commit(self) -> None:
+    async def test_full_disk_at_commit_assigns_no_offsets(self) -> None:
         """Also when only the commit finds it, and when nothing at all can be written."""
         self.faulty()
         store = self.store()
@@ -281,7 +281,7 @@ class FullTests(FileCase):
         self.assertIsInstance(settle.error, InternalError)
         self.assertEqual(await self.numbers(store, after=2**64), [])
 
-    async def test_waiting_bytes(self) -> None:
+    async def test_writes_over_waiting_limit_are_rejected(self) -> None:
         """What is over ``waiting_bytes_max`` is refused in its turn, as long as not too much of that waits, too."""
         store = self.store(waiting_bytes_max=1000)
         order: list[int] = []
@@ -298,7 +298,7 @@ class FullTests(FileCase):
 class FatalTests(FileCase):
     """What cannot be trusted any more."""
 
-    def test_end_of_process(self) -> None:
+    def test_failed_sync_exits_with_status_70(self) -> None:
         """After a sync that failed the process is gone, with status 70 and one line; nobody was told anything."""
         path = os.path.join(self.mktemp(), "relay.db")
         found = subprocess.run(
@@ -307,7 +307,7 @@ class FatalTests(FileCase):
         self.assertEqual((found.returncode, found.stdout), (EXIT_STATUS_FATAL, ""))
         self.assertRegex(found.stderr, r"\Arelay: fatal: store: .*disk I/O error\n\Z")
 
-    def test_on_fatal(self) -> None:
+    def test_survived_fatal_error_fails_all_operations(self) -> None:
         """Whoever chose not to end the process: what was under way is unknown, what comes later is refused."""
         self.faulty()
         path = os.path.join(self.mktemp(), "relay.db")
@@ -359,7 +359,7 @@ class TrimmingTests(FileCase):
         self.assertEqual(self.kept(store), [800] * 3)
         self.assertEqual([await self.offsets(store, name, limit=1) for name in "abc"], [[301], [91], [11]])
 
-    async def test_in_turn(self) -> None:
+    async def test_channels_are_trimmed_in_turn(self) -> None:
         """Channels for which no rows were left come first the next time, also those that are over in bytes."""
         store = self.store(trim_rows=SHARE_MIN)
         large = [self.publication(bytes(1000), "c", retention=Retention(bytes_max=1000)) for _ in range(60)]
@@ -380,7 +380,7 @@ class TrimmingTests(FileCase):
         await self.append(store, *self.filled("c", 500))
         self.assertEqual((self.kept(store), await self.offsets(store, limit=1)), ([800], [501]))
 
-    async def test_few_statements(self) -> None:
+    async def test_statement_count_is_independent_of_channels(self) -> None:
         """Many channels take no more statements than one: the writer waits for the loop after each."""
         self.faulty()
         store = self.store()
@@ -394,7 +394,7 @@ class TrimmingTests(FileCase):
 class RowsTests(TestCase):
     """Many rows with few steps."""
 
-    def test_any_number(self) -> None:
+    def test_any_number_of_rows_is_inserted_in_order(self) -> None:
         """Any number of rows goes in, in their order."""
         connection = sqlite3.connect(":memory:")
         connection.execute("CREATE TABLE t (a INTEGER PRIMARY KEY, b)")

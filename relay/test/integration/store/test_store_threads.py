@@ -33,7 +33,7 @@ class ThreadTests(Contract, TestCase):
         self.addCleanup(stores.stop)
         return stores
 
-    async def test_group_commit(self) -> None:
+    async def test_writes_during_commit_join_the_next(self) -> None:
         """What comes during a commit goes into the next one; all complete in order, after their commit."""
         stores = self.stores()
         history = stores.history_durable
@@ -84,7 +84,7 @@ class ThreadTests(Contract, TestCase):
         await stores.stop()
         self.assertEqual(sorted(os.listdir(self.directory)), ["relay.db", "relay.db.lock", "relay.db.mark-0"])
 
-    async def test_stop_writes(self) -> None:
+    async def test_stop_stores_earlier_writes_and_rejects_later_ones(self) -> None:
         """What was submitted before the stop is stored; what comes after it is refused, and so are questions."""
         stores = self.stores()
         history, queues, presence = stores.history_durable, stores.queue_store, stores.presence
@@ -108,7 +108,7 @@ class ThreadTests(Contract, TestCase):
         self.assertEqual(again.reader.read(HistoryQuery("r", "c", limit=1)).last, 100)
         self.assertEqual(again.reader.last_seen("r", "u"), 5)
 
-    async def test_full_is_told_once(self) -> None:
+    async def test_full_disk_is_logged_once(self) -> None:
         """While a disk has room for small things only, that is said once; and once that there is room for all."""
         told: list[str] = []
         self.patch(sqlite.log, "error", lambda text, **_: told.append("full"))
@@ -132,7 +132,7 @@ class ThreadTests(Contract, TestCase):
         """How large the log is."""
         return os.path.getsize(os.path.join(self.directory, "relay.db-wal"))
 
-    async def test_log_bounded(self) -> None:
+    async def test_log_size_stays_bounded(self) -> None:
         """The log is copied into the file while publications go on, and does not grow without end."""
         stores = self.stores(wal_bytes=65_536)
         history = stores.history_durable
@@ -145,7 +145,7 @@ class ThreadTests(Contract, TestCase):
             sizes.append(self.log_bytes())
         self.assertTrue(max(sizes) < 5_000_000, max(sizes))
 
-    async def test_nothing_to_copy(self) -> None:
+    async def test_fully_copied_log_is_not_checkpointed(self) -> None:
         """No copying of the log begins when all of it was copied: beside a commit, versions of SQLite lose pages by it.
         What changes nothing in the file does not count as something to copy."""
         copied: list[bool] = []
@@ -176,7 +176,7 @@ class ThreadTests(Contract, TestCase):
                 await paused
         self.assertEqual((any(copied), bool(copied)), (False, True))
 
-    async def test_log_shrinks(self) -> None:
+    async def test_log_shrinks_after_reader_ends(self) -> None:
         """A log that grew beside a reader is told, and cut when the reader has ended."""
         told: list[dict[str, Any]] = []
         self.patch(sqlite.log, "warn", lambda text, **fields: told.append(fields))
@@ -206,7 +206,7 @@ class ThreadTests(Contract, TestCase):
         await write(20)
         self.assertTrue(self.log_bytes() < 1_000_000, self.log_bytes())
 
-    async def test_nothing_durable(self) -> None:
+    async def test_no_file_is_opened_without_durable_data(self) -> None:
         """A node that asks for nothing durable opens no file."""
         stores = self.stores()
         self.assertTrue(stores.history_memory)
@@ -230,7 +230,7 @@ class ThreadTests(Contract, TestCase):
         with self.assertRaises(ConfigError):
             stores.queue_store  # noqa: B018 - what it does is looked at
 
-    async def test_first_asked_later(self) -> None:
+    async def test_store_opens_on_first_use_after_start(self) -> None:
         """What is asked for after the start is opened at once; what is refused then is told to whoever asks."""
         stores = self.stores()
         stores.start()
@@ -241,7 +241,7 @@ class ThreadTests(Contract, TestCase):
         stores.queue_store.put([self.message()], answer.callback)
         self.assertEqual((await answer)[0].number, 1)
 
-    async def test_memory_for_all(self) -> None:
+    async def test_memory_kind_keeps_everything_in_memory(self) -> None:
         """With ``kind: memory`` everything is in memory, and trimmed once in a while."""
         clock = Clock()
         stores = StoreFactory(Store(kind="memory"), self.mktemp(), clock, lambda: self.now_ms / 1000)

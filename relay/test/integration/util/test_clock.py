@@ -83,19 +83,19 @@ class TimerTests(SynchronousTestCase):
         self.assertGreaterEqual(float(waited), 0.299)
         self.assertApproximates(float(difference), ahead_s, 1)
 
-    def test_uv_back(self) -> None:
+    def test_uv_timers_ignore_backward_jump(self) -> None:
         """The uvloop reactor, an hour back."""
         self.check("uv", -HOUR_S)
 
-    def test_uv_forward(self) -> None:
+    def test_uv_timers_ignore_forward_jump(self) -> None:
         """And an hour forward."""
         self.check("uv", HOUR_S)
 
-    def test_epoll_back(self) -> None:
+    def test_epoll_timers_ignore_backward_jump(self) -> None:
         """Twisted's own reactor, an hour back."""
         self.check("epoll", -HOUR_S)
 
-    def test_epoll_forward(self) -> None:
+    def test_epoll_timers_ignore_forward_jump(self) -> None:
         """And an hour forward."""
         self.check("epoll", HOUR_S)
 

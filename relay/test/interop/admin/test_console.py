@@ -84,7 +84,7 @@ class Console(SynchronousTestCase):
         """Press keys where the focus is."""
         self.tab.driver.switch_to.active_element.send_keys(*keys)
 
-    def test_find_and_disconnect(self):
+    def test_session_is_found_and_disconnected_by_keyboard(self):
         """By the link of the terminal, with the keyboard alone; a name is text, whatever stands in it."""
         tab = self.tab
         users = [f"user{number}" for number in range(SESSIONS)]

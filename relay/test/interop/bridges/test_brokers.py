@@ -300,17 +300,17 @@ def through(**more: object) -> dict[str, list[dict[str, Any]]]:
 class BrokerTests(SynchronousTestCase):
     """See the steps."""
 
-    def test_kafka(self):
+    def test_kafka_bridge_works(self):
         edge_cases = (edge.kafka_rejected_batches, edge.kafka_waiting_source)
         Scene(self, "kafka", sinks=[BY_HEADER]).run(late_topic, rebalance, edge_cases=edge_cases)
 
-    def test_nats(self):
+    def test_nats_bridge_works(self):
         routes = through(jetstream=False)
         routes["sinks"].append({"name": "denied", "channel": "denied.*"})
         edge_cases = (edge.nats_existing_consumer, edge.nats_unanswered_subjects)
         Scene(self, "nats", **routes).run(late_topic, exchanges, denied, edge_cases=edge_cases)
 
-    def test_nats_credentials_file(self):
+    def test_nats_login_with_credentials_file(self):
         """A node logs in with a user JWT, to a server that expects the TLS handshake first."""
         with contextlib.closing(NatsProcess()) as broker:
             file = broker.folder / "user.creds"
@@ -318,7 +318,7 @@ class BrokerTests(SynchronousTestCase):
             broker.more = f"{operator_settings(file)}\ntls {{{files}, handshake_first: true, timeout: 60}}"
             self.assert_round_trip(broker, credentials=str(file), tls={"ca": broker.certificate, "first": True})
 
-    def test_nats_nkey(self):
+    def test_nats_login_with_nkey(self):
         """A node logs in with an NKey seed."""
         keys = new_keys()
         users = f"authorization {{timeout: 60, users: [{{nkey: {keys.public_key.decode()}}}]}}"
@@ -332,11 +332,11 @@ class BrokerTests(SynchronousTestCase):
             edge.send(node, "publish", [("news.a", "round", {})])
             node.wait_until(lambda: edge.metric(node, "delivered_total", "from") == 1)
 
-    def test_rabbitmq(self):
+    def test_rabbitmq_bridge_works(self):
         edge_cases = (edge.rabbitmq_late_dead_topic, edge.rabbitmq_own_queues, edge.rabbitmq_denials_and_alarms)
         Scene(self, "rabbitmq", **through(exchange="amq.topic")).run(late_topic, exchanges, edge_cases=edge_cases)
 
-    def test_mosquitto(self):
+    def test_mosquitto_bridge_works(self):
         sources = [{"name": "home-in", "topic": "home/#", "channel": "{topic}"}]
         scene = Scene(self, "mqtt", sources=sources, sinks=[{"name": "home-out", "channel": "home.**"}])
         edge_cases = (edge.mqtt_fatal_message, edge.mqtt_changed_subscription, edge.mqtt_nodes_leave)
@@ -364,7 +364,7 @@ class BrokerTests(SynchronousTestCase):
             with running(config) as node:
                 asyncio.run(steps())
 
-    def test_kafka_away(self):
+    def test_unreachable_kafka_leaks_no_threads(self):
         """Attempts that fail leave none of librdkafka's threads behind."""
         with socket.socket() as deaf:
             deaf.bind(("127.0.0.1", 0))

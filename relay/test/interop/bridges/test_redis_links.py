@@ -104,7 +104,7 @@ class RedisLinkTests(LinksTestCase):
         self.assertFalse(a.send(4, 0, b"nobody"))
 
     @inlineCallbacks
-    def test_stopped_redis(self):
+    def test_stopped_redis_is_dropped_and_reconnected(self):
         """What waits is bounded; a Redis that is silent is given up, and found again."""
         (a, at_a), (_, at_b) = (self.node(number, silent_s=1.0) for number in (1, 2))
         yield self.until(lambda: at_a.up and at_b.up)
@@ -119,7 +119,7 @@ class RedisLinkTests(LinksTestCase):
         yield self.until(lambda: a.send(2, 0, b"again") and at_b.got and at_b.got[-1] == (1, b"again"))
 
     @inlineCallbacks
-    def test_silent_from_the_beginning(self):
+    def test_redis_that_never_responds_is_dropped(self):
         """A Redis that takes connections and never answers is given up, too, with and without a password."""
         self.redis.send(signal.SIGSTOP)
         links = [
@@ -131,7 +131,7 @@ class RedisLinkTests(LinksTestCase):
         self.redis.send(signal.SIGCONT)
 
     @inlineCallbacks
-    def test_lost_connections(self):
+    def test_lost_connection_restarts_link(self):
         """A node that loses either connection is linked anew, so that nobody goes on behind a gap."""
         (a, at_a), (b, at_b) = (self.node(number) for number in (1, 2))
         yield self.until(lambda: at_a.up and at_b.up)
@@ -143,7 +143,7 @@ class RedisLinkTests(LinksTestCase):
             yield self.until(lambda behind=behind: a.send(2, 0, behind) and at_b.got and at_b.got[-1] == (1, behind))
 
     @inlineCallbacks
-    def test_too_many(self):
+    def test_nodes_over_limit_are_not_linked(self):
         """Who is one too many is left out, until somebody goes."""
         (_, at_a), (b, _) = self.node(1, nodes_max=1), self.node(2)
         yield self.until(lambda: at_a.up == {2})

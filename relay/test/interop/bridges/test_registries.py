@@ -51,7 +51,7 @@ class Entries(SynchronousTestCase):
         ):  # fmt: skip
             self.assertEqual(instance_in(value), wanted)
 
-    def test_left_out(self):
+    def test_invalid_addresses_are_skipped(self):
         """Whatever is no address; a host never becomes more of a URL than its host."""
         for value in (
             b"", b"\xff", b"{", b"h", b"h:0", b"user@h:1", b"h/path?:1", b"h\n:1", b'{"address": 1}',

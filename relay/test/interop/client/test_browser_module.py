@@ -22,7 +22,7 @@ from relay.test.tools.check_vectors import BROWSER_MODULE
 class Places(SynchronousTestCase):
     """Where the modules are found."""
 
-    def test_where_programs_copy_them_from(self) -> None:
+    def test_modules_are_linked_from_old_location(self) -> None:
         """They are in ``admin/static``, too, as in the first release: each served file has a link there."""
         static = PACKAGE / "admin" / "static"
         for path in [PACKAGE / name for name, _ in STATIC.values() if name.startswith(BROWSER_CLIENT)]:

@@ -47,7 +47,7 @@ class Recovery(SynchronousTestCase):
             tab.driver.set_script_timeout(SCRIPT_S)
             self.assertEqual(tab.driver.execute_async_script(SCRIPT.read_text("utf-8")), "all well")
 
-    def test_page_is_offline(self):
+    def test_offline_page_recovers_all_messages(self):
         """Longer than the node keeps the session: the page shows all that was said meanwhile, in order, once."""
         shown, wanted = absence(AWAY_S, WINDOW_S)
         self.assertEqual(shown, wanted)

@@ -16,7 +16,7 @@ SEEDS = 200
 class CountedTests(SynchronousTestCase):
     """``counted.mjs`` says what must hold."""
 
-    def test_two_paths(self):
+    def test_frames_arrive_once_in_order_over_two_paths(self):
         """Ways that lose, delay and change: every frame once and in order, for each seed."""
         program = require("node")
         script = JS / "counted.mjs"

@@ -104,7 +104,7 @@ class BrowserCase(SynchronousTestCase):
 class DirectBrowsers(BrowserCase):
     """Both NATs keep ports, as in most homes."""
 
-    def test_path_comes_and_goes(self):
+    def test_direct_path_falls_back_and_recovers(self):
         """At once through the node, then directly; cut off, back through the node; mended, directly again."""
         self.ask("ann", "call", "bob")
         self.ask("ann", "burst", 1, 2000, 10)
@@ -131,7 +131,7 @@ class ThroughTurn(BrowserCase):
 
     homes = "sym", "port"
 
-    def test_python_then_a_video_call(self):
+    def test_python_and_browser_calls_work(self):
         """A client in Python calls a browser and is called by one; then the example shows each the other's picture."""
         self.lab.home(4, "port")
         host = self.stack.enter_context(self.lab.host(4))

@@ -35,22 +35,22 @@ class GoClientTests(SynchronousTestCase):
         self.assertEqual(done.returncode, 0, done.stdout)
         return done.stdout
 
-    def test_format(self):
+    def test_gofmt_changes_nothing(self):
         """``gofmt`` would change nothing."""
         gofmt = Path(self.run_command(self.go, "env", "GOROOT").strip(), "bin", "gofmt")
         self.assertEqual(self.run_command(gofmt, "-d", "."), "")
 
-    def test_vet(self):
+    def test_go_vet_finds_nothing(self):
         """``go vet`` finds nothing."""
         self.run_command(self.go, "vet", "./...")
 
-    def test_race(self):
+    def test_go_tests_pass_with_race_detector(self):
         """The module's tests and examples pass under the race detector."""
         require("cc")
         # The tests mostly wait, so more of them can run at once than there are cores.
         self.run_command(self.go, "test", "-race", "-count=1", "-parallel=16", "-timeout=8m", "./...")
 
-    def test_installation(self):
+    def test_documented_installation_works(self):
         """The manual's program compiles in another module after the manual's commands."""
         page = (DOCS / "reference" / "go-client.md").read_text()
         directory = Path(self.enterContext(tempfile.TemporaryDirectory()))

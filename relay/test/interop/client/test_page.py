@@ -86,7 +86,7 @@ class PageTests(SynchronousTestCase):
             self.press(Keys.TAB)
         self.fail(f"the Tab key does not lead to {css}")
 
-    def test_the_example_by_keyboard(self) -> None:
+    def test_example_works_by_keyboard_and_on_phone(self) -> None:
         """With docs/examples/relay.yaml: a list of origins, passwords, no lobby. By keyboard alone; then on a phone."""
         example = load(str(EXAMPLE), {"RELAY_EXAMPLE_TOKEN_KEY": "k" * 32})
         (ann,) = example.auth.static
@@ -176,7 +176,7 @@ class PageTests(SynchronousTestCase):
             self.picture("dark" if dark else "light")
             self.assertEqual(tab.driver.execute_script(CONTRAST), [])
 
-    def test_turning_back(self) -> None:
+    def test_leaving_and_returning_updates_presence(self) -> None:
         """Who leaves the page is not there any more, also where the browser keeps it; who turns back is there again."""
         node = self.node({})
         tab, other = self.tab, browsers.Tab()
@@ -193,7 +193,7 @@ class PageTests(SynchronousTestCase):
         other.wait(lambda: other.said() == ["meanwhile"])
         tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)", "bob"])
 
-    def test_tokens_only(self) -> None:
+    def test_token_only_server_prompts_for_token(self) -> None:
         """A server that takes tokens alone leads to the field for them, and the channel's field has an example."""
         issuer = {"name": "own", "algorithms": ["HS256"], "secret": "s" * 32, "permissions": {"subscribe": ["room.**"]}}
         node = self.node({"auth": {"jwt": [issuer]}})

@@ -47,7 +47,7 @@ class CentrifugeClients(SynchronousTestCase):
         done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
         self.assertEqual(done.stdout.strip().splitlines()[-1:], ["ok"], done.stdout + done.stderr)
 
-    def test_centrifuge_js(self) -> None:
+    def test_centrifuge_js_interoperates(self) -> None:
         """Events, recovery, presence, calls, the server's subscriptions, and tokens; over WebSocket, HTTP streaming and
         server-sent events."""
         require("npm")
@@ -58,7 +58,7 @@ class CentrifugeClients(SynchronousTestCase):
                 transport, "restricted",
             )  # fmt: skip
 
-    def test_centrifuge_python(self) -> None:
+    def test_centrifuge_python_interoperates(self) -> None:
         """Events, recovery, history, presence and calls."""
         place = self.node.websocket.replace("/ws", PATH)
         self.program(
@@ -66,7 +66,7 @@ class CentrifugeClients(SynchronousTestCase):
             "json", "protobuf",
         )  # fmt: skip
 
-    def test_centrifuge_go(self) -> None:
+    def test_centrifuge_go_interoperates(self) -> None:
         """Likewise."""
         compiler = require("go")
         place = self.node.websocket.replace("/ws", PATH)

@@ -98,7 +98,7 @@ class FrameTests(SynchronousTestCase):
 
     @given(st.lists(st.integers(0, 600)))
     @runs(100)
-    def test_any_pieces(self, cuts: list[int]) -> None:
+    def test_frames_are_independent_of_chunking(self, cuts: list[int]) -> None:
         """However frames are cut they are the same; heartbeats and empty frames are left out."""
         frames = [link.write(each) for each, _ in BODIES]
         data, reader = (bytes.fromhex("00000001 80") + bytes(4)).join(frames), link.LinkFrameDecoder(100)
@@ -126,7 +126,7 @@ class FrameTests(SynchronousTestCase):
 class ChoiceTests(SynchronousTestCase):
     """Which node gets a frame."""
 
-    def test_weights_and_states(self) -> None:
+    def test_nodes_are_chosen_by_weight_and_state(self) -> None:
         """Those that work, by weight; busy ones when none does; never one that hangs."""
 
         def chosen(*states: str) -> str:
@@ -138,7 +138,7 @@ class ChoiceTests(SynchronousTestCase):
         self.assertEqual((chosen("work", "work", "busy"), chosen("hang", "busy")), ("212212", "222222"))
         self.assertRaises(errors.NoProvider, chosen, "hang")
 
-    def test_kinds_of_routes(self) -> None:
+    def test_route_kinds_restrict_access(self) -> None:
         """Internal ones are for no client, authorized ones for users, stateful ones for the user's node."""
         routes = [Route(1, internal=True), Route(2, authorized=True), Route(3, stateful=True)]
         nodes = RouteTable(Instance(each, "", alias="game", state="work", routes=routes) for each in "ab")
@@ -231,7 +231,7 @@ class GateTests(LinkedCase):
 
     role = "gate"
 
-    def test_frames_and_events(self) -> None:
+    def test_node_receives_client_events_and_frames(self) -> None:
         """A node hears that a client comes, is bound and goes, and gets its frames; only its pushes are answers."""
         client = self.door.connect()
         self.assertEqual(self.said(client, HI), b"")
@@ -288,7 +288,7 @@ class GateTests(LinkedCase):
         lookups.pop().callback(True)
         self.assertEqual(([each.frame for each in self.heard()], lookups), ([HI] * (WAITING_MAX - 1), []))
 
-    def test_beside_relay(self) -> None:
+    def test_other_routes_stay_with_relay(self) -> None:
         """Other routes are relay's, users are the same for both, and other protocols do not reach the nodes."""
         self.provide("due.3")
         client = self.door.connect()
@@ -346,7 +346,7 @@ class GateTests(LinkedCase):
         self.assertIn(Request(link.TRIGGER, 0, link.DISCONNECTED, 3), self.heard())
         self.assertEqual(self.ask(link.IS_ONLINE, link.USER, 7), "000001")
 
-    def test_node_away(self) -> None:
+    def test_unreachable_node_is_logged_and_redialled(self) -> None:
         """Frames for it are lost, and the log says so; a second later relay connects again, as after a lost link."""
         self.reachable = False
         client = self.door.connect()
@@ -359,14 +359,14 @@ class GateTests(LinkedCase):
             self.assertEqual([each.frame for each in self.heard()], [HI])
             self.ours[-1].lose()
 
-    def test_node_mute(self) -> None:
+    def test_node_without_handshake_is_dropped(self) -> None:
         """One that does not answer the handshake is given up."""
         self.door.connect()
         self.pass_time(3.1)
         self.assertEqual(self.ours[0].ended, "aborted")
         self.assert_logged("for other are lost")
 
-    def test_node_slow(self) -> None:
+    def test_buffers_for_slow_node_are_bounded(self) -> None:
         """What waits for it is bounded, before its handshake and after; so are the answers that it does not read."""
         self.join(waiting_bytes_max=100)
         client = self.door.connect()
@@ -392,7 +392,7 @@ class GateTests(LinkedCase):
         self.assertEqual(self.ours[0].take(), bytes.fromhex("00000001 80") * 3)
         self.assertEqual([each.ended for each in (self.theirs, silent, unknown)], ["", "aborted", "aborted"])
 
-    def test_who_may_link(self) -> None:
+    def test_links_need_allowed_network_and_handshake(self) -> None:
         """Those of the allowed networks, so many of them, with a handshake, in the protocol."""
         self.join(allow=("127.0.0.0/8",), links_max=2)
         self.assertIsNone(self.links.buildProtocol(IPv4Address("TCP", "192.0.2.7", 1)))

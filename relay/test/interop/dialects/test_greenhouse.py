@@ -25,7 +25,7 @@ PACKAGES = npm.CENTRIFUGE | npm.MQTT | {"autobahn-browser": npm.AUTOBAHN["autoba
 class Greenhouse(SynchronousTestCase):
     """docs/examples/greenhouse."""
 
-    def test_all_talk(self) -> None:
+    def test_all_protocols_exchange_messages(self) -> None:
         """Each hears the others, and what it is told has an effect."""
         require("npm", "chromium")
         folder = Path(tempfile.mkdtemp())

@@ -62,7 +62,7 @@ class WampClients(SynchronousTestCase):
         """Events, calls and tickets, in each form."""
         self.node_program("wamp_wampy.mjs", npm.WAMPY)
 
-    def test_autobahn_python(self) -> None:
+    def test_autobahn_python_interoperates(self) -> None:
         """As autobahn-js, with bytes and time-outs, in each form over both transports."""
         raw = self.node.tcp.replace("tcp:", "rs:")
         urls = [self.node.websocket, f"{self.node.websocket}#msgpack", f"{self.node.websocket}#json.batched"]
@@ -89,7 +89,7 @@ class WampClients(SynchronousTestCase):
         )  # fmt: skip
         self.assertEqual(found, "ok")
 
-    def test_the_example(self) -> None:
+    def test_documented_example_works(self) -> None:
         """docs/examples/wamp, with autobahn-js of npm beside the page: an event there and back, and a call."""
         require("chromium")
         folder = Path(tempfile.mkdtemp())

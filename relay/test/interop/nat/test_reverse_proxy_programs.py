@@ -30,7 +30,7 @@ from relay.util.timer_wheel import TimerWheel
 class IncludedTests(TestCase):
     """``outside.include``."""
 
-    async def test_last_good_file(self):
+    async def test_rejected_table_keeps_last_good_file(self):
         """What nginx refuses does not stay in its configuration; a table that it takes is reloaded."""
         from twisted.internet import reactor
 

@@ -71,7 +71,7 @@ class ForeignClients(SynchronousTestCase):
         self.stack.callback(self.node.close)
         self.node.start()
 
-    def test_aioice_beside_all_transports(self):
+    def test_aioice_shares_port_with_other_transports(self):
         """With the credentials of a session, over UDP, TCP and TLS; udp, kcp and quic work on that port meanwhile.
         A connection with other bytes is closed."""
         self.closes_for_garbage()
@@ -104,7 +104,7 @@ class ForeignClients(SynchronousTestCase):
         for client in clients:
             await client.close()
 
-    def test_coturn_and_libnice(self):
+    def test_coturn_and_libnice_interoperate(self):
         """``turnutils_uclient`` between its own allocations, by channels and by indications, over UDP, TCP and TLS; two
         agents of libnice that may only use relayed candidates."""
         require("turnutils_uclient", "libnice")
@@ -136,7 +136,7 @@ class ForeignClients(SynchronousTestCase):
 class Descriptors(SynchronousTestCase):
     """Each allocation takes one."""
 
-    def test_half_are_left(self):
+    def test_allocations_use_at_most_half_the_descriptors(self):
         """Allocations end at half of what the system allows, and the log says so; clients still come in."""
         port = free_port()
         turn = {"addresses": [HOST], "secret": SECRET, "allocations_per_user_max": 1000}

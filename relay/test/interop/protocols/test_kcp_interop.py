@@ -33,7 +33,7 @@ class PeerTests(SynchronousTestCase):
         wrong = [row for row, equal in run.outcomes(rows, BYTES) if not equal]
         self.assertEqual(wrong, [])
 
-    def test_kcp_go(self):
+    def test_kcp_go_interoperates(self):
         """kcp-go and smux as clients and as servers: ciphers, error correction, loss, streams."""
         compiler = require("go")
         best = "aes-256-gcm" if run.go_version(compiler) >= run.GO_GCM else "aes"

@@ -12,7 +12,7 @@ from relay.test.support.requirements import require
 class PeerTests(SynchronousTestCase):
     """What a client of other people's hears from relay's server."""
 
-    def test_quic_go(self):
+    def test_quic_go_interoperates(self):
         """Streams, datagrams, Retry, 0-RTT, and a whole node."""
         require("go")
         found = list(quic_go.outcomes(300_000))

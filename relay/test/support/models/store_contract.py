@@ -126,7 +126,7 @@ class LogContract(Contract):
         """The history provides ``IHistory``."""
         verifyObject(IHistory, self.store().history)
 
-    async def test_offsets_gapless(self) -> None:
+    async def test_offsets_have_no_gaps(self) -> None:
         """A channel's offsets are 1, 2, 3 … in submission order, regardless of other channels and realms."""
         store = self.store()
         batch = [self.publication(b"%d" % n, "ab"[n % 2], "rs"[n % 3 == 0]) for n in range(60)]
@@ -140,7 +140,7 @@ class LogContract(Contract):
                 self.assertEqual([each.frame for each in page.publications], [each.frame for each in mine])
                 self.assertEqual((page.first, page.last), (1, len(mine)))
 
-    async def test_same_objects(self) -> None:
+    async def test_batch_returns_its_own_objects(self) -> None:
         """The batch's own objects are returned with their results and the channel's epoch filled in."""
         store = self.store()
         batch = [self.publication(context=n) for n in range(3)]
@@ -151,7 +151,7 @@ class LogContract(Contract):
         self.assertTrue(page.epoch)
         self.assertEqual([each.context for each in batch], [0, 1, 2])
 
-    async def test_unknown_channel(self) -> None:
+    async def test_unknown_channel_is_empty(self) -> None:
         """A channel with no publications has an empty epoch and a last offset of 0."""
         store = self.store()
         await self.append(store, self.publication())
@@ -159,7 +159,7 @@ class LogContract(Contract):
             page = await self.page(store, channel, realm)
             self.assertEqual((page.epoch, page.first, page.last, page.publications), ("", 1, 0, ()))
 
-    async def test_frames_and_fields(self) -> None:
+    async def test_frames_and_fields_round_trip(self) -> None:
         """Arbitrary frames and all fields are read back unchanged."""
         store = self.store()
         batch = [
@@ -172,7 +172,7 @@ class LogContract(Contract):
         found = [(each.offset, each.at_ms, each.expires_ms, each.frame) for each in page.publications]
         self.assertEqual(found, expected)
 
-    async def test_ranges(self) -> None:
+    async def test_read_respects_range_and_limit(self) -> None:
         """A read returns at most ``limit`` offsets between ``after`` and ``before``, in either direction."""
         store = self.store()
         await self.append(store, *[self.publication() for _ in range(10)])
@@ -186,7 +186,7 @@ class LogContract(Contract):
         self.assertEqual(await self.offsets(store, limit=0), [])
         self.assertEqual((await self.page(store, limit=0)).last, 10)
 
-    async def test_paging(self) -> None:
+    async def test_paging_returns_each_publication_once(self) -> None:
         """Paging through a channel in either direction returns each publication once."""
         store = self.store()
         await self.append(store, *[self.publication() for _ in range(25)])
@@ -199,7 +199,7 @@ class LogContract(Contract):
             found += page
         self.assertEqual(found, list(range(25, 0, -1)))
 
-    async def test_page_bytes(self) -> None:
+    async def test_page_respects_byte_limit(self) -> None:
         """A page ends once it exceeds ``bytes_max``, but always has at least one publication."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(100)) for _ in range(10)])
@@ -207,14 +207,14 @@ class LogContract(Contract):
         self.assertEqual(await self.offsets(store, bytes_max=250), [1, 2, 3])
         self.assertEqual(await self.offsets(store, bytes_max=250, backwards=True), [10, 9, 8])
 
-    async def test_page_without_bound(self) -> None:
+    async def test_page_has_default_byte_limit(self) -> None:
         """Without ``bytes_max``, a page ends at ``READ_BYTES_MAX``, and the next page has the rest."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(READ_BYTES_MAX // 4)) for _ in range(6)])
         self.assertEqual(await self.offsets(store), [1, 2, 3, 4])
         self.assertEqual(await self.offsets(store, after=4), [5, 6])
 
-    async def test_since(self) -> None:
+    async def test_since_selects_by_time(self) -> None:
         """``since_ms`` selects the publications accepted at or after that time."""
         store = self.store()
         await self.append(store, *[self.publication(at_ms=self.now_ms + n * 10) for n in range(10)])
@@ -225,7 +225,7 @@ class LogContract(Contract):
         self.assertEqual(await self.offsets(store, since_ms=self.now_ms - 1, limit=2), [1, 2])
         self.assertEqual(await self.offsets(store, since_ms=self.now_ms + 91), [])
 
-    async def test_retention_number(self) -> None:
+    async def test_retention_limits_count(self) -> None:
         """The oldest publications are removed when there are too many, and offsets continue."""
         store = self.store()
         few = Retention(messages_max=5)
@@ -236,7 +236,7 @@ class LogContract(Contract):
         self.assertEqual([each.offset for each in page.publications], [36, 37, 38, 39, 40])
         self.assertEqual((page.first, page.last), (36, 40))
 
-    async def test_retention_bytes(self) -> None:
+    async def test_retention_limits_bytes(self) -> None:
         """Publications are removed when their frames exceed the byte limit."""
         store = self.store()
         await self.append(store, *[self.publication(bytes(100), retention=Retention(bytes_max=350)) for _ in range(9)])
@@ -247,7 +247,7 @@ class LogContract(Contract):
         page = await self.page(store)
         self.assertEqual((page.publications, page.first, page.last), ((), 11, 10))
 
-    async def test_retention_age(self) -> None:
+    async def test_retention_limits_age(self) -> None:
         """Old publications are removed even if nothing new is published."""
         store = self.store()
         short = Retention(age_ms_max=1000)
@@ -261,7 +261,7 @@ class LogContract(Contract):
         page = await self.page(store)
         self.assertEqual((page.publications, page.first, page.last), ((), 5, 4))
 
-    async def test_offsets_never_again(self) -> None:
+    async def test_offsets_are_never_reused(self) -> None:
         """A channel keeps its offsets and epoch after all its publications have been removed."""
         store = self.store()
         await self.append(store, *[self.publication(retention=Retention(age_ms_max=10)) for _ in range(3)])
@@ -272,7 +272,7 @@ class LogContract(Contract):
         page = await self.page(store)
         self.assertEqual((page.epoch, page.first, page.last), (epoch, 4, 4))
 
-    async def test_idle_channel_forgotten(self) -> None:
+    async def test_idle_channel_is_deleted(self) -> None:
         """An empty channel is deleted after ``channel_idle_s``, and then gets a new epoch."""
         store = self.store(channel_idle_s=100.0)
         await self.append(store, self.publication(retention=Retention(age_ms_max=10)))
@@ -286,7 +286,7 @@ class LogContract(Contract):
         await self.append(store, self.publication())
         self.assertNotEqual((await self.page(store)).epoch, epoch)
 
-    async def test_expiry(self) -> None:
+    async def test_expired_publication_is_skipped(self) -> None:
         """An expired publication is skipped immediately, wherever it is, and removed later."""
         store = self.store()
         batch = [self.publication(expires_ms=(self.now_ms + 100) * (n in (0, 2, 3))) for n in range(5)]
@@ -300,7 +300,7 @@ class LogContract(Contract):
         await self.trimmed(store)
         self.assertEqual(await self.offsets(store), [2, 5])
 
-    async def test_expiry_of_all(self) -> None:
+    async def test_fully_expired_channel_starts_at_next_offset(self) -> None:
         """When every publication has expired, the first offset is the next one to be assigned."""
         store = self.store()
         await self.append(store, *[self.publication(expires_ms=self.now_ms + 1) for _ in range(3)])
@@ -310,7 +310,7 @@ class LogContract(Contract):
             self.assertEqual((page.publications, page.first, page.last), ((), 4, 3))
             await self.trimmed(store)
 
-    async def test_retained(self) -> None:
+    async def test_last_value_outlives_history(self) -> None:
         """The last value is the latest retained publication, even after it has left the history."""
         store = self.store()
         one = Retention(messages_max=1)
@@ -322,7 +322,7 @@ class LogContract(Contract):
         self.assertEqual((page.retained.offset, page.retained.frame), (2, b"2"))
         self.assertEqual([each.offset for each in page.publications], [5])
 
-    async def test_retained_expires(self) -> None:
+    async def test_last_value_expires(self) -> None:
         """A last value expires like any other publication."""
         store = self.store()
         await self.append(store, self.publication(retained=True, expires_ms=self.now_ms + 5))
@@ -332,7 +332,7 @@ class LogContract(Contract):
         await self.trimmed(store)
         self.assertEqual((await self.page(store)).retained, None)
 
-    async def test_repeated_key(self) -> None:
+    async def test_repeated_key_returns_first_offset(self) -> None:
         """Repeating an idempotency key within its window returns the first offset and stores nothing."""
         store = self.store()
         until = self.now_ms + 1000
@@ -343,7 +343,7 @@ class LogContract(Contract):
         self.assertEqual((first.repeated, again.repeated, again.epoch), (False, True, first.epoch))
         self.assertEqual([each.frame for each in (await self.page(store)).publications], [b"x", b"first", b"x"])
 
-    async def test_key_of_other_content(self) -> None:
+    async def test_key_reused_for_other_content_is_rejected(self) -> None:
         """Reusing a key for different content is rejected. If either digest is unknown, it counts as a repeat."""
         store = self.store()
         until = self.now_ms + 1000
@@ -355,7 +355,7 @@ class LogContract(Contract):
             self.assertEqual((again.repeated, isinstance(again.error, Conflict)), (repeated, not repeated))
         self.assertEqual(len((await self.page(store)).publications), 2)
 
-    async def test_repeated_key_in_batch(self) -> None:
+    async def test_key_repeated_in_batch_is_deduplicated(self) -> None:
         """A key repeated within one batch is deduplicated without leaving a gap in the offsets."""
         store = self.store()
         batch = [self.publication(key=key, key_until_ms=self.now_ms + 9) for key in ("a", "a", "b", "a")]
@@ -370,7 +370,7 @@ class LogContract(Contract):
             self.assertEqual(await self.append(store, append), [1])
             self.assertEqual(append.repeated, False)
 
-    async def test_key_window_ends(self) -> None:
+    async def test_key_can_be_reused_after_window(self) -> None:
         """A key can be reused after its window."""
         store = self.store()
         await self.append(store, self.publication(key="k", key_until_ms=self.now_ms + 100))
@@ -380,7 +380,7 @@ class LogContract(Contract):
         self.now_ms += 50
         self.assertEqual(await self.append(store, self.publication(key="k", key_until_ms=self.now_ms + 100)), [2])
 
-    async def test_purge(self) -> None:
+    async def test_purge_starts_new_epoch(self) -> None:
         """A purge deletes all of a channel's data, and the next publication starts a new epoch at offset 1."""
         store = self.store()
         fields: dict[str, Any] = {"key": "k", "key_until_ms": self.now_ms + 10**6, "retained": True}
@@ -396,7 +396,7 @@ class LogContract(Contract):
         self.assertNotIn(page.epoch, ("", epoch))
         self.assertEqual(await self.offsets(store, "other"), [1])
 
-    async def test_forgotten(self) -> None:
+    async def test_page_reveals_deleted_channel(self) -> None:
         """A page reveals that its channel has been deleted in the meantime, and other channels are unaffected."""
         store = self.store()
         before = await self.page(store)
@@ -410,13 +410,13 @@ class LogContract(Contract):
             before = after
         self.assertEqual((await self.page(store, "other")).forgotten, other.forgotten)
 
-    async def test_purge_of_nothing(self) -> None:
+    async def test_purging_unknown_channel_succeeds(self) -> None:
         """Purging an unknown channel succeeds and does not create it."""
         store = self.store(channels_max=1)
         self.assertEqual(await self.ask(store, store.history.purge, "r", "c"), None)
         self.assertEqual(await self.append(store, self.publication(channel="d")), [1])
 
-    async def test_completion_order(self) -> None:
+    async def test_batches_complete_in_order(self) -> None:
         """Batches complete once each and in submission order, whether they succeed or fail."""
         store = self.store(channels_max=1)
         order: list[int] = []
@@ -428,7 +428,7 @@ class LogContract(Contract):
             await waited
         self.assertEqual(order, list(range(50)))
 
-    async def test_submitted_in_completion(self) -> None:
+    async def test_callback_may_submit_more_work(self) -> None:
         """A completion callback may submit more work."""
         store = self.store()
         offsets: list[int] = []
@@ -449,7 +449,7 @@ class LogContract(Contract):
 class HistoryContract(LogContract):
     """The contract of histories in a node's store, which has its own limits."""
 
-    async def test_keys_max(self) -> None:
+    async def test_oldest_keys_are_evicted_at_limit(self) -> None:
         """The oldest idempotency keys are evicted when there are too many."""
         store = self.store(keys_max=3)
         for n in range(5):
@@ -458,7 +458,7 @@ class HistoryContract(LogContract):
         self.assertEqual(await self.append(store, self.publication(key="k4", key_until_ms=self.now_ms + 2000)), [5])
         self.assertEqual(await self.append(store, self.publication(key="k0", key_until_ms=self.now_ms + 2000)), [6])
 
-    async def test_channels_max(self) -> None:
+    async def test_channel_over_limit_is_rejected(self) -> None:
         """A channel over the limit is rejected with a temporary, definite error, and existing channels still work."""
         store = self.store(channels_max=2)
         batch = [self.publication(channel=each) for each in "abcab"]
@@ -471,7 +471,7 @@ class HistoryContract(LogContract):
         await self.ask(store, store.history.purge, "r", "a")
         self.assertEqual(await self.append(store, self.publication(channel="c")), [1])
 
-    async def test_realm_full(self) -> None:
+    async def test_full_realm_rejects_publications(self) -> None:
         """A full realm rejects publications without using an offset. Other realms, and writes that fit, still work."""
         store = self.store(realm_bytes_max=3 * (OVERHEAD_BYTES + 100))
         batch = [self.publication(bytes(100)) for _ in range(5)]
@@ -482,7 +482,7 @@ class HistoryContract(LogContract):
         await self.ask(store, store.history.purge, "r", "c")
         self.assertEqual(await self.append(store, self.publication(bytes(100))), [1])
 
-    async def test_realm_full_rolls(self) -> None:
+    async def test_full_realm_accepts_channel_that_evicts(self) -> None:
         """In a full realm, a channel at its own limit still accepts publications, because each evicts an old one."""
         store = self.store(realm_bytes_max=3 * (OVERHEAD_BYTES + 100))
         few = Retention(messages_max=3)

@@ -20,7 +20,7 @@ class QueueContract(Contract):
         """The store provides ``IQueueStore``."""
         verifyObject(IQueueStore, self.store().queues)
 
-    async def test_numbers(self) -> None:
+    async def test_messages_are_numbered_per_queue_and_realm(self) -> None:
         """A queue's messages are numbered 1, 2, 3 …, separately in each realm."""
         store = self.store()
         batch = [self.message(b"%d" % n, "qp"[n % 2], "rs"[n % 3 == 0]) for n in range(30)]
@@ -31,7 +31,7 @@ class QueueContract(Contract):
                 mine = [each for each in batch if (each.realm, each.queue) == (realm, queue)]
                 self.assertEqual([each.number for each in mine], list(range(1, len(mine) + 1)))
 
-    async def test_items(self) -> None:
+    async def test_fields_round_trip(self) -> None:
         """Every field is read back unchanged."""
         store = self.store()
         later = self.now_ms + 10**6
@@ -49,7 +49,7 @@ class QueueContract(Contract):
             self.assertEqual((item.deliveries, item.reason), (0, ""))
         self.assertEqual((items[-1].priority, items[-1].frame), (PRIORITY_DEFAULT, b"plain"))
 
-    async def test_load(self) -> None:
+    async def test_load_respects_range_and_limit(self) -> None:
         """``load`` returns at most ``limit`` messages numbered above ``after``, in ascending order."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(9)])
@@ -58,7 +58,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store, limit=0), [])
         self.assertEqual(await self.numbers(store, queue="other"), [])
 
-    async def test_acked(self) -> None:
+    async def test_acknowledged_message_is_removed(self) -> None:
         """An acknowledged message is removed, and its number is not reused."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(3)])
@@ -67,7 +67,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store), [])
         self.assertEqual(await self.put(store, self.message()), [4])
 
-    async def test_settled_together(self) -> None:
+    async def test_one_batch_settles_many_queues(self) -> None:
         """One batch can settle messages in many queues with different actions."""
         store = self.store()
         await self.put(store, *[self.message(queue=f"q{n % 5}") for n in range(50)])
@@ -82,7 +82,7 @@ class QueueContract(Contract):
                 left[f"q{n % 5}"].append(n // 5 + 1)
         self.assertEqual({queue: await self.numbers(store, queue=queue) for queue in left}, left)
 
-    async def test_settled_twice(self) -> None:
+    async def test_second_settlement_is_not_found(self) -> None:
         """Settling a message twice reports it as not found, even within one batch."""
         store = self.store()
         await self.put(store, self.message())
@@ -91,7 +91,7 @@ class QueueContract(Contract):
         self.assertEqual([type(each.error) for each in batch], [type(None), NotFound])
         self.assertIsInstance((await self.settle(store, 1, ACKED)).error, NotFound)
 
-    async def test_not_found(self) -> None:
+    async def test_unknown_message_is_not_found(self) -> None:
         """Unknown queues and message numbers are reported as not found, whatever the number."""
         store = self.store()
         await self.put(store, self.message())
@@ -101,7 +101,7 @@ class QueueContract(Contract):
                 self.assertIsInstance(settle.error, NotFound, (action, queue, number))
         self.assertEqual(await self.numbers(store), [1])
 
-    async def test_settled_without_done(self) -> None:
+    async def test_settle_callback_is_optional(self) -> None:
         """The ``done`` callback is optional when settling."""
         store = self.store()
         await self.put(store, self.message(), self.message())
@@ -109,7 +109,7 @@ class QueueContract(Contract):
         self.assertEqual((await self.settle(store, 2, ACKED)).error, None)
         self.assertEqual(await self.numbers(store), [])
 
-    async def test_retry(self) -> None:
+    async def test_postponed_message_stays_queued(self) -> None:
         """A postponed message stays in the queue with the given due time and delivery count."""
         store = self.store()
         await self.put(store, self.message(b"m"), self.message())
@@ -118,7 +118,7 @@ class QueueContract(Contract):
         self.assertEqual((item.deliveries, item.due_ms, item.frame), (3, self.now_ms + 500, b"m"))
         self.assertEqual((other.deliveries, other.due_ms), (0, 0))
 
-    async def test_dead_and_revived(self) -> None:
+    async def test_dead_letter_is_stored_and_revived(self) -> None:
         """A dead letter is stored separately with its reason. Reviving it restores its number and resets its
         deliveries.
         """
@@ -135,7 +135,7 @@ class QueueContract(Contract):
         self.assertEqual((item.number, item.deliveries, item.reason, item.ordering_key), (1, 0, "", "o"))
         self.assertEqual((item.priority, item.frame), (2, b"m"))
 
-    async def test_removed(self) -> None:
+    async def test_remove_deletes_only_dead_letters(self) -> None:
         """The remove action deletes dead letters, but not waiting messages."""
         store = self.store()
         await self.put(store, self.message(), self.message())
@@ -145,7 +145,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.numbers(store, dead=True), [])
         self.assertEqual(await self.numbers(store), [2])
 
-    async def test_expiry(self) -> None:
+    async def test_expired_message_is_skipped(self) -> None:
         """An expired message is skipped immediately and removed later. Dead and revived messages do not expire."""
         store = self.store()
         await self.put(store, *[self.message(expires_ms=self.now_ms + 10) for _ in range(3)], self.message())
@@ -162,7 +162,7 @@ class QueueContract(Contract):
         await self.trimmed(store)
         self.assertEqual(await self.numbers(store), [1, 4])
 
-    async def test_states(self) -> None:
+    async def test_states_list_nonempty_and_paused_queues(self) -> None:
         """``states`` lists every queue that is non-empty or paused, with its counts."""
         store = self.store()
         await self.put(store, *[self.message(bytes(10)) for _ in range(4)], self.message(queue="p", realm="s"))
@@ -180,7 +180,7 @@ class QueueContract(Contract):
             },
         )
 
-    async def test_pause(self) -> None:
+    async def test_pause_persists_until_lifted(self) -> None:
         """A pause persists until it is lifted, and unpausing an unknown queue does not create it."""
         store = self.store(queues_max=1)
         self.assertEqual(await self.ask(store, store.queues.pause, "r", "none", False), None)
@@ -191,7 +191,7 @@ class QueueContract(Contract):
         self.assertEqual((await self.states(store))["r", "q"].paused, False)
         self.assertIsInstance(await self.ask(store, store.queues.pause, "r", "p", True), Full)
 
-    async def test_purge(self) -> None:
+    async def test_purge_removes_waiting_or_dead_messages(self) -> None:
         """A purge removes all waiting or all dead messages and returns the count, and numbering continues."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(6)])
@@ -210,7 +210,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.ask(store, store.queues.purge, "r", "other", False), 0)
         self.assertEqual((await self.states(store))["r", "q"].waiting, 2)
 
-    async def test_repeated_key(self) -> None:
+    async def test_repeated_key_returns_first_number(self) -> None:
         """Repeating an idempotency key within its window returns the first number, even if that message is gone."""
         store = self.store()
         until = self.now_ms + 1000
@@ -223,7 +223,7 @@ class QueueContract(Contract):
         self.now_ms += 1000
         self.assertEqual(await self.put(store, self.message(key="k", key_until_ms=self.now_ms + 9)), [3])
 
-    async def test_key_of_other_content(self) -> None:
+    async def test_key_reused_for_other_content_is_rejected(self) -> None:
         """Reusing a key for different content is rejected, even within one batch."""
         store = self.store()
         until = self.now_ms + 1000
@@ -233,7 +233,7 @@ class QueueContract(Contract):
         self.assertIsInstance(batch[2].error, Conflict)
         self.assertEqual(await self.numbers(store), [1])
 
-    async def test_queue_full(self) -> None:
+    async def test_queue_bytes_are_limited(self) -> None:
         """A message's ``queue_bytes_max`` limits the size of its queue, including dead letters."""
         store = self.store()
         limit = 2 * (OVERHEAD_BYTES + 50)
@@ -249,7 +249,7 @@ class QueueContract(Contract):
         await self.settle(store, 2, ACKED)
         self.assertEqual(await self.put(store, self.message(bytes(50), queue_bytes_max=limit)), [3])
 
-    async def test_realm_full(self) -> None:
+    async def test_queues_and_histories_share_realm_limit(self) -> None:
         """A realm's queues and histories share its byte limit."""
         store = self.store(realm_bytes_max=3 * (OVERHEAD_BYTES + 100))
         await self.append(store, self.publication(bytes(100)))
@@ -260,14 +260,14 @@ class QueueContract(Contract):
         await self.settle(store, 1, ACKED)
         self.assertEqual(await self.append(store, self.publication(bytes(100))), [2])
 
-    async def test_queues_max(self) -> None:
+    async def test_queue_over_limit_is_rejected(self) -> None:
         """A queue over the limit is rejected."""
         store = self.store(queues_max=2)
         batch = [self.message(queue=each) for each in "abc"]
         await self.ask(store, store.queues.put, batch)
         self.assertEqual([type(each.error) for each in batch], [type(None), type(None), Full])
 
-    async def test_empty_queues_forgotten(self) -> None:
+    async def test_empty_queues_are_evicted(self) -> None:
         """Near ``queues_max``, empty queues are evicted unless they are paused or have keys. Numbers are never reused.
         """
         store = self.store(queues_max=10)
@@ -288,7 +288,7 @@ class QueueContract(Contract):
         self.assertEqual(await self.put(store, self.message(queue="keyed", **key)), [1])
         self.assertEqual((await self.states(store))["r", "q0"].paused, True)
 
-    async def test_completion_order(self) -> None:
+    async def test_operations_complete_in_order(self) -> None:
         """Puts and settlements complete in submission order."""
         store = self.store()
         await self.put(store, *[self.message() for _ in range(20)])
@@ -311,7 +311,7 @@ class PresenceContract(Contract):
         """The store provides ``IPresence``."""
         verifyObject(IPresence, self.store().presence)
 
-    async def test_last_seen(self) -> None:
+    async def test_latest_seen_time_is_returned(self) -> None:
         """The store returns each user's latest time in each realm, or 0 for an unknown user."""
         store = self.store()
         store.presence.seen([("r", "u", 5), ("r", "v", 6), ("s", "u", 7), ("r", "u", 4)])
@@ -323,7 +323,7 @@ class PresenceContract(Contract):
         await self.trimmed(store)
         self.assertEqual(await self.ask(store, store.presence.last_seen, "r", "u"), 9)
 
-    async def test_users_max(self) -> None:
+    async def test_least_recently_seen_users_are_evicted(self) -> None:
         """When a realm has too many users, the least recently seen are evicted."""
         store = self.store(users_max=3)
         store.presence.seen([("r", f"u{n}", 100 + n) for n in range(5)] + [("s", "u", 1)])

@@ -187,7 +187,7 @@ class SessionTests(OperationsCase):
         self.assertEqual(([each.user for each in page.sessions], page.next), (["u0"], ""))
         self.refused(errors.BadBody, operations.LIST_SESSIONS, ListSessions(after="nonsense"))
 
-    def test_others_have_their_turn(self):
+    def test_large_filter_yields_to_reactor(self):
         """A filter that looks at many sessions does so in steps."""
         session = self.guest("ann").connection.session
         self.core.hub.sessions.update({f"x-{number:x}": session for number in range(2 * SCAN_BATCH_SIZE)})
@@ -251,7 +251,7 @@ class RevocationTests(OperationsCase):
         self.assertRaises(Unauthenticated, self.opened().check, old)
         self.guest("ann", token="t2")
 
-    def test_one_of_both(self):
+    def test_revocation_needs_exactly_one_target(self):
         """Neither is a mistake, and so are both."""
         self.refused(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken())
         self.refused(errors.BadBody, operations.REVOKE_TOKEN, RevokeToken(token="a", user="b"))
@@ -268,7 +268,7 @@ class RevocationTests(OperationsCase):
         self.assertEqual((len(self.revocations), len(self.opened())), (1, 1))
         self.assertEqual(len((self.folder / FILE).read_text().split()), 1)
 
-    def test_broken_file(self):
+    def test_invalid_lines_in_revocation_file_are_skipped(self):
         """What is no revocation is left out, with its line; the others count."""
         good = msgspec.json.encode(Revocation(realm="default", token="t"))
         (self.folder / FILE).write_bytes(good + b"\n\xff\n{}\n" + good[:9])
@@ -308,7 +308,7 @@ class DeskTests(OperationsCase):
             ],
         )
 
-    def test_code_in_the_node(self):
+    def test_node_code_runs_operations_by_name(self):
         """By name, with plain values."""
         self.guest("ann")
         node = NodeApi(self.core.hub, self.core.router, self.core.sessions, self.dispatcher.ask)
@@ -346,7 +346,7 @@ class ProcedureTests(OperationsCase):
             found = msgspec.json.decode(answer.body, type=SessionPage)
             self.assertEqual({each.user for each in found.sessions}, {"ops"})
 
-    def test_this_machine(self):
+    def test_local_client_is_admin_while_anonymous_is_allowed(self):
         """While anonymous sessions are let in, who is on this machine may, too."""
         self.door.local = True
         self.assertEqual(self.ask_as(Permit(call=("**",)), "session.list").kind, kinds.REPLY)

@@ -136,7 +136,7 @@ class ListTests(ClusterCase):
         self.assertEqual(self.desks.ask(1, "channel.show", channel="c").members, 3)
         self.assertEqual(self.desks.ask(3, "user.show", user="ann").sessions, 2)
 
-    def test_only_what_may_be_seen(self):
+    def test_other_nodes_apply_callers_permissions(self):
         """Other nodes show a caller no more than this one does."""
         self.guest(1, "ann", "a.1", "b.1")
         self.guest(2, "ann", "a.2", "b.2")
@@ -145,7 +145,7 @@ class ListTests(ClusterCase):
         self.assertEqual([each.channel for each in page.channels], ["a.1", "a.2"])
         self.assertEqual(self.desks.ask(1, "channel.list", Caller(who="a key", realm="other")).channels, ())
 
-    def test_page_costs_a_page(self):
+    def test_nodes_send_only_what_page_needs(self):
         """Of three times ten thousand channels, nodes send what a page of 50 needs."""
         names = [f"room.{number:05}" for number in range(10_000)]
         for node, core in self.cluster.cores.items():
@@ -376,7 +376,7 @@ class TraceTests(ClusterCase):
         self.assertEqual(self.steps(shown), [("2", "delivered", 1)])
         self.assertEqual(others, [])
 
-    def test_nobody_looks(self):
+    def test_tracing_is_off_without_followers(self):
         """Then no node does anything for it."""
         _, following = self.desks.follow(1)
         self.assertTrue(all(core.hub.on_accepted for core in self.cluster.cores.values()))
@@ -412,7 +412,7 @@ class TraceTests(ClusterCase):
         self.cluster.settle(1)
         self.assertEqual([(each.node, each.name, each.missing) for each in seen], [("2", "b", ())])
 
-    def test_not_understood(self):
+    def test_unreadable_reply_loses_only_that_nodes_traces(self):
         """What a node of another version says costs its part of the traces alone, and so does an exception there."""
 
         async def others(*asked: object) -> AsyncIterator[FromNodes]:

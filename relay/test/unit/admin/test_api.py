@@ -33,7 +33,7 @@ class MessageTests(ApiCase):
         self.assertEqual((event.get(kinds.METADATA), event.get(kinds.TTL_MS)), ({"k": "v"}, 5000))
         self.assertEqual((event.get(kinds.FROM_USER), event.get(kinds.FROM_SESSION)), (None, None))
 
-    def test_short_form(self):
+    def test_short_form_publishes_body_unchanged(self):
         """The body is the message, byte for byte; its type says what it is, and curl's own type is looked through."""
         guest = self.core.guest("ann")
         guest.send(kinds.SUBSCRIBE, "**")
@@ -53,7 +53,7 @@ class MessageTests(ApiCase):
         (event,) = guest.take(kinds.EVENT)
         self.assertEqual((event.get(kinds.TTL_MS), event.get(kinds.CONFLATION_KEY)), (700, "k"))
 
-    def test_types_that_lie(self):
+    def test_body_must_match_content_type(self):
         """A body that is not what its type says is refused, before anybody gets it."""
         for content_type, body, status in (
             ("application/json", b"{", 400), ("application/json", b'"\xff"', 400), ("text/plain", b"\xff", 400),
@@ -107,7 +107,7 @@ class MessageTests(ApiCase):
             guest.send(kinds.REPLY, "", body, codec=codec, seq=asked.seq)
             self.assertEqual(msgspec.json.decode(self.answer().body), answer)
 
-    def test_call_without_answer(self):
+    def test_call_reports_errors_timeouts_and_cancellation(self):
         """Errors of a provider come with their code and data; time runs out; who leaves takes the question back."""
         guest = self.core.guest("ann")
         guest.send(kinds.REGISTER, "slow")
@@ -180,7 +180,7 @@ class ManyTests(ApiCase):
         (reply,) = self.json("batch", msgspec.json.encode({"steps": [{"push": push}]}))["replies"]
         self.assertEqual(reply["error"]["error"], "bad_body")
 
-    def test_large_batch(self):
+    def test_large_batch_yields_between_parts(self):
         """Others have their turn between parts of a large batch; who leaves in the middle takes the rest back."""
         guest = self.core.guest("ann")
         guest.send(kinds.REGISTER, "price")
@@ -237,7 +237,7 @@ class MistakeTests(ApiCase):
         self.problem(422, "publish/a?text=b", b"x")
         self.assertEqual(self.json("publish/a?_=1&_=2&utm_source=x", b"x"), {"reached": 0})
 
-    def test_too_large(self):
+    def test_oversized_request_or_message_is_rejected(self):
         """A body over ``api.request_bytes_max``, and a message over what clients may send."""
         self.use(ApiConfig(this_machine="publish", request_bytes_max=1000))
         self.assertIn("1000", self.problem(413, "publish/a", b"x" * 1001)["detail"])
@@ -248,7 +248,7 @@ class MistakeTests(ApiCase):
 class DocumentTests(ApiCase):
     """``/api/v1/openapi.json``."""
 
-    def test_all_there(self):
+    def test_document_covers_every_operation(self):
         """Each operation that ends has a path, those that only read two methods, and what is referred to is there."""
         answer = self.ask("openapi.json", method="GET")
         found = msgspec.json.decode(answer.body)
@@ -260,7 +260,7 @@ class DocumentTests(ApiCase):
         places = set(answer.body.decode().split('"#/components/schemas/')[1:])
         self.assertLessEqual({each.partition('"')[0] for each in places}, set(found["components"]["schemas"]))
 
-    def test_place_of_a_page(self):
+    def test_session_cursor_matches_documented_format(self):
         """What the document allows as the place behind a page of sessions is taken, and nothing else."""
         for after in ("", "1", "n-0a"):
             self.assertEqual((bool(re.search(PLACE, after)), NewestSessionsPage(after, 1).page), (True, []))

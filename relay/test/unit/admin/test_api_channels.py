@@ -31,7 +31,7 @@ class ChannelTests(ApiCase):
         found = self.json("channel.list", b'{"pattern":"room.*"}')
         self.assertEqual([each["channel"] for each in found["channels"]], ["room.*", "room.1", "room.2"])
 
-    def test_many_channels(self):
+    def test_listing_many_channels_yields_to_reactor(self):
         """While thousands are looked at, others have their turn."""
         guest = self.core.guest("ann")
         for number in range(5000):

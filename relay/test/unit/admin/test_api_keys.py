@@ -26,7 +26,7 @@ from relay.wire.handshake import Hello
 class WhoTests(ApiCase):
     """Keys, roles, and this machine."""
 
-    def test_this_machine(self):
+    def test_only_local_programs_need_no_key(self):
         """Programs on this machine need no key where the configuration says so: no browser's page, nobody behind a
         proxy, nobody else."""
         self.json("publish/a", b"x")
@@ -38,7 +38,7 @@ class WhoTests(ApiCase):
         self.use(ApiConfig())
         self.assertIn("api.this_machine", self.problem(401, "publish/a", b"x")["detail"])
 
-    def test_tried_out(self):
+    def test_default_node_lets_local_programs_only_publish(self):
         """A node without a configuration file lets programs on this machine publish, and nothing more."""
         keys = ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, unconfigured=True)
         self.talk = Talk(*RestApi(self.dispatcher, keys, 1000).routes(), client=HERE, wheel=self.core.hub.wheel)
@@ -59,7 +59,7 @@ class WhoTests(ApiCase):
         guest.send(kinds.SUBSCRIBE, "room.1")
         self.assertEqual(self.json("publish/room.1", b"x", Authorization="Bearer t"), {"reached": 0})
 
-    def test_wrong_keys(self):
+    def test_wrong_keys_are_throttled(self):
         """A wrong key is answered late, and only so many at once; a right one at once meanwhile."""
         self.use(ApiConfig(keys=(key("good"),), this_machine="publish"))
         for value in ("Bearer bad", "Basic good", "good"):
@@ -117,7 +117,7 @@ class WhoTests(ApiCase):
             self.core.pass_time(2 * WRONG_KEY_S)
             self.assertEqual(self.answer().status, 401)
 
-    def test_login_limit(self):
+    def test_oldest_login_ends_at_limit(self):
         """The oldest ends when there are too many."""
         self.use(ApiConfig(logins_max=2), AWAY)
         first, second, third = (f"Bearer {self.api.keys.issue(Caller(who='x'))}" for _ in range(3))
@@ -127,7 +127,7 @@ class WhoTests(ApiCase):
         self.core.pass_time(2 * WRONG_KEY_S)
         self.assertEqual(self.answer().status, 401)
 
-    def test_tickets_end_no_login(self):
+    def test_tickets_do_not_evict_logins(self):
         """However many tickets one client asks for, operators stay logged in, and others have theirs."""
         self.use(ApiConfig(logins_max=2), AWAY)
         login = self.api.keys.issue(Caller(who="operator"))
@@ -137,7 +137,7 @@ class WhoTests(ApiCase):
         self.json("channel.list", method="GET", Authorization=f"Bearer {login}")
         self.json(f"channel.list?ticket={ticket}", method="GET")
 
-    def test_other_keys(self):
+    def test_keys_can_change_at_run_time(self):
         """Keys may be changed while the node runs."""
         keys = ApiKeyAuthenticator(ApiConfig(keys=(key("old"),)), self.core.hub.wheel)
         self.talk = Talk(*RestApi(self.dispatcher, keys, 1000).routes(), client=AWAY, wheel=self.core.hub.wheel)

@@ -96,7 +96,7 @@ class ListTests(ApiCase):
         self.assertEqual(found["session"]["device"], "Phone")
         self.assertIn("ended", self.problem(404, "session.show?session=s-99", method="GET")["detail"])
 
-    def test_slow_first(self):
+    def test_slowest_sessions_are_listed_first(self):
         """Those for which most waits, however many others there are."""
         guests = [self.core.guest(f"u{number}") for number in range(5)]
         for number, size in ((2, 50), (4, 7)):

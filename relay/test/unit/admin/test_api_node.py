@@ -99,7 +99,7 @@ class NodeTests(ApiCase):
         self.use(ApiConfig(keys=(key("t", role="read", realm="tenant"),)))
         self.assertEqual(self.json("node.refusals", method="GET", Authorization="Bearer t")["refusals"], [])
 
-    def test_settings_in_cures(self):
+    def test_suggested_fix_names_the_limit(self):
         """A limit that the reason names is what to change."""
         self.assertIn("`limits.channels_max`", cure("request", "limit", "at most 5 channels (limits.channels_max)"))
 

@@ -37,7 +37,7 @@ class SchemaTests(SynchronousTestCase):
         """Methods, fields and numbers that programs were generated with are what they were; there may be more."""
         self.assertEqual(broken(json.loads(RECORD.read_text()), dict(declared(schema.file()))), [])
 
-    def test_a_field_between(self):
+    def test_reused_field_number_is_detected(self):
         """A number that means something else is found, whatever the field's name."""
         now = {"Publish 1": "string channel = 1", "Publish 2": "string text = 2"}
         self.assertEqual(broken({"Publish 1": "string text = 1"}, now), [
@@ -108,7 +108,7 @@ class FrameTests(SynchronousTestCase):
 
     @runs(100)
     @given(any_message(), st.integers(1, 50))
-    def test_there_and_back(self, message: Message, step: int):
+    def test_frames_round_trip_in_any_chunking(self, message: Message, step: int):
         """Every frame has a counterpart; it does not matter how the stream is cut."""
         message.kind = message.kind or kinds.EVENT
         data = grpc_frames.write(message)

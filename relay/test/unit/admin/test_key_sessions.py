@@ -75,7 +75,7 @@ class KeySessionTests(SynchronousTestCase):
             opened = [each.name for each in KEYS if guard.opens_to(self.identity(each.name), None)]
             self.assertEqual(opened, ["admin", "everywhere"])
 
-    def test_realm(self):
+    def test_key_is_limited_to_its_realm(self):
         self.core.guest(token="relay_read")
         for name, hello in (("shop", {}), ("everywhere", {"realm": "shop"})):
             page = msgspec.json.decode(self.answer(name, kinds.PULL, "$admin.session.list", {}, **hello).body)

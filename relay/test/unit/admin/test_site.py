@@ -43,21 +43,21 @@ class SiteTests(SynchronousTestCase):
             self.assertIn(b"frame-ancestors 'none'", answer.headers[b"content-security-policy"])
             self.assertEqual(self.get(f"/{path}", If_None_Match=answer.headers[b"etag"].decode()).status, 304)
 
-    def test_websocket_path(self):
+    def test_browser_module_uses_listeners_websocket_path(self):
         """relay.js looks for the WebSocket where the listener has it, below whatever prefix a proxy adds."""
         self.assertIn(b'const WEBSOCKET = "./ws";', self.get("/relay.js").body)
         for path in ("/live/socket", "/"):
             self.talk.factory.site = site(ALL_PAGES, None, lambda: (200, {}), lambda _: (200, {}), websocket=path)
             self.assertIn(f'const WEBSOCKET = ".{path}";'.encode(), self.get("/relay.js").body)
 
-    def test_known_addresses(self):
+    def test_released_urls_are_preserved(self):
         """What programs and pages ask for since revision 5983718 stays where it is."""
         modules = ("relay", "relay-form", "relay-positions", "relay-queues")
         paths = ("", "healthz", "readyz", "metrics", "icon.svg", "page.css", "page.js")
         for path in (*paths, "relay.d.ts", "relay-queues.d.ts", *(f"{each}.js" for each in modules)):
             self.assertEqual(self.get(f"/{path}").status, 200, path)
 
-    def test_below_a_prefix(self):
+    def test_page_uses_only_relative_paths(self):
         """No file of the page asks for another by an absolute path."""
         for path, (_, content_type) in STATIC.items():
             if "plain" not in content_type:

@@ -91,7 +91,7 @@ class TraceTests(ApiCase):
                 push = Message(kinds.PUSH, "public.job", fields={field: target})
                 self.assertIs(subscriber.wants("default", push, "ann", "s"), shown)
 
-    def test_trace_id(self):
+    def test_trace_id_comes_from_traceparent(self):
         """What OpenTelemetry calls the same message; nothing for what is no ``traceparent``."""
         following = self.follow(channel="a")
         for text in (f"00-{'1' * 32}-{'2' * 16}-00", "x"):
@@ -152,7 +152,7 @@ class TraceTests(ApiCase):
         (shown,) = following.seen
         self.assertEqual(([each.step for each in shown.steps], shown.user), (["accepted", "delivered", "answered"], ""))
 
-    def test_nobody_looks(self):
+    def test_tracing_is_off_without_followers(self):
         """Nothing is set before the first and after the last one; the others go on."""
         hub = self.core.hub
         self.assertFalse(any(getattr(hub, name) for name in SEAMS))

@@ -88,7 +88,7 @@ class ErrorTests(AppTestCase):
             self.handlers.gate.callback(None)
         return answer.error
 
-    def test_relay_errors_pass(self):
+    def test_relay_errors_reach_caller_unchanged(self):
         """A ``RelayError`` reaches the caller as it is, with code and data, and is no failure."""
         self.assertIsInstance(self.error("denied"), Denied)
         error = self.error("own")
@@ -123,7 +123,7 @@ class ErrorTests(AppTestCase):
             self.clock.advance(2)
             self.assertEqual(len(self.flushLoggedErrors(kind)), 5)
 
-    def test_many_errors(self):
+    def test_handler_error_log_is_rate_limited(self):
         """A handler that always fails does not fill the log: a line a second says how many more there were."""
         for _ in range(100):
             self.error("broken")
@@ -134,12 +134,12 @@ class ErrorTests(AppTestCase):
         self.assertEqual(self.app.errors["fails.broken"], 101)
         self.assertEqual(len(self.texts("99 more suppressed")), 1)
 
-    def test_endless_recursion(self):
+    def test_endless_recursion_fails_the_call(self):
         """A handler that calls itself for ever fails like any other."""
         self.assertIsInstance(self.error("deep"), InternalError)
         self.assertEqual(len(self.flushLoggedErrors(RecursionError)), 1)
 
-    def test_cancelled_inside(self):
+    def test_internal_cancellation_is_handler_error(self):
         """A cancellation that is not the caller's is an error of the handler."""
         self.assertIsInstance(self.error("cancelled_inside"), InternalError)
         self.assertEqual(len(self.flushLoggedErrors(CancelledError)), 1)
@@ -212,7 +212,7 @@ class WaitingTests(AppTestCase):
         """``Context.pull`` is an alias of ``Context.call``."""
         self.assertIs(Context.pull, Context.call)
 
-    def test_at_once(self):
+    def test_coroutine_without_wait_replies_immediately(self):
         """A coroutine that does not wait has answered when the call returns."""
         self.assertEqual(self.result("waits.at_once"), "at once")
         self.assertEqual(self.app.running, 0)
@@ -262,7 +262,7 @@ class WaitingTests(AppTestCase):
         self.handlers.gate = Deferred()
         self.assertEqual(self.result("waits.at_once"), "at once")
 
-    def test_pulls_its_caller(self):
+    def test_handler_can_call_its_caller(self):
         """A handler that asks its own caller waits for the answer, and everything else goes on."""
         answer = self.call("waits.asks")
         session, message, deadline_s, waiting = self.node.pulled[0]
@@ -274,7 +274,7 @@ class WaitingTests(AppTestCase):
         waiting.callback(Message(kinds.REPLY, "", b'{"x":3,"y":4}', kinds.JSON))
         self.assertEqual(answer.replies, [(b"3/4", kinds.TEXT, False)])
 
-    def test_caller_answers_badly(self):
+    def test_handler_sees_callers_bad_reply_or_error(self):
         """What the caller answers wrongly, or its error, is what the handler sees."""
         for outcome, expected in [
             (Message(kinds.REPLY, "", b"[]", kinds.JSON), BadBody),
@@ -368,7 +368,7 @@ class StreamTests(AppTestCase):
         answer = self.call("streams.count", b"0")
         self.assertEqual(answer.replies, [(b"", kinds.RAW, False)])
 
-    def test_pulls_only(self):
+    def test_only_calls_can_stream_replies(self):
         """Nobody would get the replies to a push."""
         self.assertRaises(NoProvider, self.told, "streams.count", b"2")
 
@@ -392,7 +392,7 @@ class StreamTests(AppTestCase):
         self.clock.advance(1)
         self.assertEqual((len(answer.replies), self.clock.getDelayedCalls()), (2 * REPLIES_PER_TURN_MAX, []))
 
-    def test_slow_caller(self):
+    def test_slow_caller_pauses_generator(self):
         """While the caller does not take what was sent to it, or is away, nothing more is made."""
         peer = self.session.peer
         peer.queued = QUEUED_BYTES_MAX + 1
@@ -456,7 +456,7 @@ class ContextTests(AppTestCase):
             (realm, user, device, message.name, message.body), ("default", "bob", "phone", "told", b"null")
         )
 
-    def test_publish_later(self):
+    def test_publish_waits_for_storage(self):
         """A publication that is stored first is waited for."""
         self.node.later = True
         answer = self.call("speaks.everything")

@@ -74,7 +74,7 @@ class BodyTests(AppTestCase):
         super().setUp()
         self.app.add(Bodies())
 
-    def test_whole_body(self):
+    def test_single_parameter_gets_whole_body(self):
         """One parameter is the whole body."""
         self.assertEqual(self.result("point", {"x": 1, "y": 2}), {"x": 2, "y": 1})
         self.assertEqual(self.result("numbers", [1, 2, 3]), 6)
@@ -103,7 +103,7 @@ class BodyTests(AppTestCase):
         st.one_of(st.binary(max_size=6), st.sampled_from([b"", b"5", b'"ab"', b'{"x": 1, "y": 2}', b"[1]", b"null"])),
         st.integers(0, 5),
     )
-    def test_call_as_its_plain_twin(self, name: str, body: bytes, codec: int) -> None:
+    def test_positional_call_matches_reference(self, name: str, body: bytes, codec: int) -> None:
         """A call by position gives what the call with the dictionary of arguments gives, errors too."""
         function = getattr(Bodies(), name)
         arguments = ArgumentDecoder(function, Context, name)
@@ -119,7 +119,7 @@ class BodyTests(AppTestCase):
         fast = outcome(lambda: arguments.call(function, body, codec, context))
         self.assertEqual(repr(fast), repr(plain))
 
-    def test_raw_and_text(self):
+    def test_bytes_and_str_parameters_are_converted(self):
         """bytes are the body as it is; a string is text, or what JSON and MessagePack hold."""
         self.assertEqual(self.call("raw", b"\x00\xff", kinds.RAW).replies, [(b"\xff\x00", kinds.RAW, False)])
         self.assertEqual(self.call("raw", b"[1]", kinds.JSON).replies, [(b"]1[", kinds.RAW, False)])
@@ -130,7 +130,7 @@ class BodyTests(AppTestCase):
         self.assertEqual(self.call("raw").replies, [(b"", kinds.RAW, False)])
         self.assertEqual(self.call("anything", b"x", kinds.RAW).replies[0][0], b"bytes")
 
-    def test_bad_bodies(self):
+    def test_mismatched_body_is_bad_body(self):
         """A body that does not fit is ``bad_body``, and the method is not called."""
         for name, body, codec in [
             ("point", b"{", kinds.JSON),
@@ -159,12 +159,12 @@ class BodyTests(AppTestCase):
         self.assertEqual(answer.replies, [(b"\x01", kinds.CBOR, False)])
         self.assertEqual(answer.fields, [{kinds.METADATA: {"k": "v"}}])
 
-    def test_unwritable_result(self):
+    def test_unencodable_result_is_internal_error(self):
         """A result that cannot be written is the handler's mistake: ``internal``."""
         self.assertIsInstance(self.call("unwritable").error, InternalError)
         self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
 
-    def test_filtered_body(self):
+    def test_filtered_body_is_not_read_as_plain(self):
         """A body under a transfer filter is not taken for the body itself."""
         answer = self.call("raw", b"x", fields={kinds.FILTERS: (1,)})
         self.assertIsInstance(answer.error, FilterError)
@@ -173,7 +173,7 @@ class BodyTests(AppTestCase):
 class OfWamp(AppTestCase):
     """What WAMP clients say in several values."""
 
-    def test_args_and_kwargs(self):
+    def test_args_and_kwargs_map_to_parameters(self):
         """By position and name; one parameter gets what there is of both."""
         bodies = Bodies()
         for function, body, wanted in (

@@ -117,7 +117,7 @@ class RouteTests(AppTestCase):
         verifyObject(ILocalProvider, self.provider("old.name"))
         verifyObject(IResponder, FakeAnswer())
 
-    def test_pull_and_push_apart(self):
+    def test_calls_and_pushes_have_separate_routes(self):
         """A name may have one method for pulls and another for pushes; one that is missing is no provider."""
         self.assertEqual(self.result("group.home.both"), "pulled")
         self.told("group.home.both")
@@ -129,7 +129,7 @@ class RouteTests(AppTestCase):
         self.assertFalse(error.temporary)
         self.assertRaises(NoProvider, self.told, "group.home.only_pull")
 
-    def test_class_names(self):
+    def test_class_prefix_can_be_changed_or_omitted(self):
         """The class's part may be another or left out; methods of bases are routes too."""
         self.app.add(Renamed(), "a")
         self.app.add(Bare(), "b")
@@ -222,7 +222,7 @@ class UnknownTests(AppTestCase):
         """Without such handlers there is nothing to ask."""
         self.assertIsNone(self.app.unknown())
 
-    def test_below_its_name(self):
+    def test_fallback_handles_names_below_its_class(self):
         """An unknown-route method takes what is below its class's name, pulls and pushes apart."""
         handlers = Unknowns()
         self.app.add(handlers, "p")
@@ -235,7 +235,7 @@ class UnknownTests(AppTestCase):
             self.assertIsInstance(self.call(name).error, NoProvider)
             self.assertRaises(NoProvider, self.told, name)
 
-    def test_longest_first(self):
+    def test_longest_fallback_prefix_wins(self):
         """The nearest one takes it; one without a name takes all the rest."""
         self.app.add(Everything())
         self.app.add(Unknowns())

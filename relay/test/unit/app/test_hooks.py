@@ -71,7 +71,7 @@ class HooksTestCase(SynchronousTestCase):
 class CompositionTests(HooksTestCase):
     """What the core finds."""
 
-    def test_none_without_plugins(self):
+    def test_unimplemented_hook_is_none(self):
         """A hook that no plugin has is None."""
         hooks = self.hooks(Plugin(before_message=adding("a")))
         for name in HOOKS:
@@ -79,20 +79,20 @@ class CompositionTests(HooksTestCase):
                 self.assertIsNone(getattr(hooks, name), name)
         self.assertIsNotNone(hooks.before_message)
 
-    def test_rewritten_in_order(self):
+    def test_rewrites_are_chained_in_order(self):
         """Each plugin gets what the one before it made; the result is there at once."""
         hooks = self.hooks(Plugin("a", before_publish=adding("a")), Plugin(), Plugin("b", before_publish=adding("b")))
         result = hooks.before_publish(self.session, message(">"))
         self.assertIsInstance(result, Message)
         self.assertEqual(result.body, b">ab")
 
-    def test_none_is_unchanged(self):
+    def test_returning_none_leaves_message_unchanged(self):
         """A hook that returns None leaves the message as it was."""
         hooks = self.hooks(Plugin(before_message=lambda s, m: None))
         given = message("x")
         self.assertIs(hooks.before_message(self.session, given), given)
 
-    def test_coroutine_without_wait(self):
+    def test_coroutine_without_wait_returns_immediately(self):
         """An asynchronous hook that does not suspend gives its result at once."""
 
         async def hook(session: Any, given: Message) -> Message:
@@ -103,7 +103,7 @@ class CompositionTests(HooksTestCase):
         self.assertIsInstance(result, Message)
         self.assertEqual(result.body, b"newb")
 
-    def test_coroutine_that_waits(self):
+    def test_suspended_coroutine_returns_deferred(self):
         """One that suspends gives a Deferred; the plugins after it are asked when it is done."""
         gate: Deferred[None] = Deferred()
         hooks = self.hooks(
@@ -144,7 +144,7 @@ class CompositionTests(HooksTestCase):
 class RefusalTests(HooksTestCase):
     """A hook that raises."""
 
-    def test_relay_error_passes(self):
+    def test_relay_error_rejects_with_its_code(self):
         """A ``RelayError`` refuses with its own code, is counted and not logged."""
 
         def hook(session: Any, given: Message) -> Message:
@@ -156,7 +156,7 @@ class RefusalTests(HooksTestCase):
         self.assertEqual(hooks.errors["mod.before_publish"], 3)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_other_errors_refuse(self):
+    def test_other_exception_rejects_message(self):
         """Any other exception refuses that one message with ``Refused``; tracebacks are logged now and then."""
 
         def hook(session: Any, given: Message) -> Message:
@@ -172,7 +172,7 @@ class RefusalTests(HooksTestCase):
         self.assertRaises(Refused, hooks.before_message, self.session, message())
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
 
-    def test_exits_refuse(self):
+    def test_exit_in_hook_rejects_message(self):
         """So does one that would leave the program, at once or after it waited."""
         for kind in (SystemExit, KeyboardInterrupt, asyncio.CancelledError):
             gate: Deferred[None] = Deferred()
@@ -188,7 +188,7 @@ class RefusalTests(HooksTestCase):
             self.assertRaises(Refused, at_once.before_message, self.session, message())
             self.assertEqual(len(self.flushLoggedErrors(kind)), 2)
 
-    def test_later_errors_refuse(self):
+    def test_exception_after_wait_rejects_message(self):
         """The same for a hook that raises after it waited."""
         gate: Deferred[None] = Deferred()
 
@@ -203,7 +203,7 @@ class RefusalTests(HooksTestCase):
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
         self.assertEqual(hooks.errors["mod.before_message"], 1)
 
-    def test_wrong_results_refuse(self):
+    def test_invalid_result_rejects_message(self):
         """A hook that returns something else than a message refuses: nobody knows what it meant."""
         hooks = self.hooks(Plugin("mod", before_message=lambda s, m: False, accept=lambda peer: False))
         self.failureResultOf(hooks.before_message(self.session, message()), Refused)
@@ -244,7 +244,7 @@ class RefusalTests(HooksTestCase):
 class BackgroundTests(HooksTestCase):
     """Hooks that nobody waits for."""
 
-    def test_stop_cancels(self):
+    def test_stop_cancels_hooks_and_stops_plugins(self):
         """Stopping the node cancels what hooks still do, and stops the plugins, the last first."""
         seen: list[str] = []
         never: Deferred[None] = Deferred()
@@ -293,7 +293,7 @@ class BackgroundTests(HooksTestCase):
         self.successResultOf(Deferred.fromCoroutine(hooks.stop()))
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_waiting_in_the_background(self):
+    def test_background_hook_is_slow_only_if_it_blocks(self):
         """Nobody waits for them: a hook that only waits is not slow, one that holds up the node is, also later."""
         self.observe()
         gate: Deferred[None] = Deferred()
@@ -383,7 +383,7 @@ class SlowTests(HooksTestCase):
         self.successResultOf(result)
         self.assertEqual(len(self.texts("slow: mod.before_message took 10100 ms, and blocked the node for 0 ms")), 1)
 
-    def test_waiting_shortly(self):
+    def test_short_wait_is_not_reported(self):
         """One that is over in time is not reported, and leaves no timer behind for long."""
         gate: Deferred[None] = Deferred()
         hooks = self.hooks(Plugin("mod", before_message=adding_later("x", gate)))

@@ -28,7 +28,7 @@ class IsolationTests(SynchronousTestCase):
         return self.successResultOf(Deferred.fromCoroutine(write_isolating(write, records)))
 
     @given(BATCHES, st.integers(1, 30))
-    def test_atomic_batches(self, records, limit):
+    def test_rejected_batches_store_exactly_the_good_records(self, records, limit):
         """If the broker rejects whole batches, exactly the good records are stored, once and in order."""
         stored = []
 
@@ -43,7 +43,7 @@ class IsolationTests(SynchronousTestCase):
         self.assertEqual(stored, [each for each in records if each.value == b"good"])
 
     @given(BATCHES)
-    def test_unconfirmed_records(self, records):
+    def test_unconfirmed_records_are_stored_at_most_twice(self, records):
         """If a denial hides what was stored, no record is stored more than twice, or overtakes one with its key."""
         stored = Counter()
 
@@ -85,7 +85,7 @@ class FormerTopicsTests(SynchronousTestCase):
     def test_current_topic_is_never_former(self):
         self.assertEqual([self.start(each) for each in "aabca"], [[], [], ["a"], ["a", "b"], ["b", "c"]])
 
-    def test_bounded(self):
+    def test_remembered_topics_are_bounded(self):
         self.assertEqual(max(len(self.start(str(each))) for each in range(TOPICS_MAX + 5)), TOPICS_MAX)
 
     def test_damaged_file_is_replaced(self):

@@ -155,7 +155,7 @@ def bodies(guest: Any, kind: int = kinds.PUSH) -> list[bytes]:
 class SourceTests(SynchronousTestCase):
     """From the broker."""
 
-    def test_committed_when_stored(self):
+    def test_record_is_committed_only_after_storing(self):
         """The broker hears that a record is done only when the history has it."""
         rule = ChannelRule(pattern="kept", history=ChannelHistory(kind="durable"))
         world = World(QueueCore(config=Config(channels=(rule,)))).source(channel="kept")
@@ -175,7 +175,7 @@ class SourceTests(SynchronousTestCase):
         core.turn()
         self.assertEqual(bodies(worker), [b"a", b"b"])
 
-    def test_once_without_history(self):
+    def test_redelivery_is_deduplicated_without_history(self):
         """The last batches are remembered."""
         world = World().source(channel="plain")
         world.guest.send(kinds.SUBSCRIBE, "plain")
@@ -183,7 +183,7 @@ class SourceTests(SynchronousTestCase):
             world.comes(BrokerRecord("t", b"a", id="1"))
         self.assertEqual((bodies(world.guest, kinds.EVENT), world.broker.committed), ([b"a"], ["1", "1"]))
 
-    def test_full_queue(self):
+    def test_full_queue_holds_back_records(self):
         """The source acknowledges what the queue has stored, and holds the rest until there is room."""
         world = World(QueueCore(QueueRule(pattern="jobs", messages_max=1))).source(queue="jobs")
         world.comes(BrokerRecord("t", b"a", id="1"), BrokerRecord("t", b"b", id="2"))
@@ -213,7 +213,7 @@ class SourceTests(SynchronousTestCase):
         )
         self.assertEqual((len(world.broker.committed), world.counts.dropped["refused"]), (4, 4))
 
-    def test_missing_dead_topic(self):
+    def test_source_waits_for_missing_dead_letter_topic(self):
         """The source waits for the dead-letter topic on the same connection, and acknowledges the other records."""
         world = World().source(channel="{key}", dead_topic="dead")
         readers = []
@@ -263,7 +263,7 @@ class SourceTests(SynchronousTestCase):
             world.core.pass_time(150)
             self.assertEqual((world.broker.committed, outcomes), (["1"], []))
 
-    def test_lost_connection_while_waiting(self):
+    def test_batch_finishes_before_reconnect(self):
         """A batch is finished before the source reconnects, so a full queue costs at most one redelivery."""
         world = World(QueueCore(QueueRule(pattern="jobs", messages_max=1))).source(queue="jobs")
         world.core.turn()
@@ -297,7 +297,7 @@ class SourceTests(SynchronousTestCase):
 class SinkTests(SynchronousTestCase):
     """To the broker."""
 
-    def test_full_outbox(self):
+    def test_outbox_is_bounded_during_outage(self):
         """While the broker is away the outbox takes what its limit allows, and counts the rest."""
         world = World().sink(channel="a", pending_max=3)
         world.broker.away = True
@@ -307,7 +307,7 @@ class SinkTests(SynchronousTestCase):
         world.core.pass_time(6)
         self.assertEqual((world.broker.values(), dict(world.counts.dropped)), ([b"1", b"2", b"3"], {"full": 1}))
 
-    def test_share_of_a_client(self):
+    def test_one_user_cannot_fill_outbox(self):
         """A user that floods, by any of its sessions, leaves room for others, in messages and in bytes; it has its
         share again when its messages have left."""
         for limit in ({"pending_max": 10}, {"pending_bytes_max": 110_000, "client_percent": 80}):
@@ -332,7 +332,7 @@ class SinkTests(SynchronousTestCase):
         world.core.pass_time(11)
         self.assertEqual((world.broker.values(), world.broker.opened, world.counts.waiting), ([b"1"], 2, 0))
 
-    def test_order_of_a_key(self):
+    def test_retry_preserves_order_per_key(self):
         """Behind a record that has to wait those of its key come again; other keys go on."""
         world = World().sink(channel="*", topic="t")
         world.broker.refuse = lambda record: RecordRejection("full") if record.value == b"1" else None
@@ -352,7 +352,7 @@ class SinkTests(SynchronousTestCase):
         world.core.pass_time(3)
         self.assertEqual((world.counts.waiting, dict(world.counts.dropped)), (0, {"attempts": 1}))
 
-    def test_what_clients_cannot(self):
+    def test_clients_cannot_control_or_bypass_broker(self):
         """They reach none of the broker's own topics, give it no orders by headers, pass for nobody else, and do not
         keep their messages from it."""
         world = World(kind="nats").sink(channel="**", dead_topic="dead")
@@ -363,7 +363,7 @@ class SinkTests(SynchronousTestCase):
         self.assertEqual((dead.topic, sent.topic), ("dead", "a%20b"))
         self.assertEqual(set(sent.headers), {"fine", "relay-id", "relay-origin", "relay-name", "relay-user"})
 
-    def test_queue_outlasts(self):
+    def test_outage_costs_queue_no_delivery_attempts(self):
         """An outage of any length costs a queue's message no delivery; it is acknowledged when the broker has it."""
         world = World(QueueCore(QueueRule(pattern="jobs", deliveries_max=2))).sink(queue="jobs")
         for failure in ("silent", "away"):
@@ -375,7 +375,7 @@ class SinkTests(SynchronousTestCase):
         queue = world.core.queues.registry.get("default", "jobs")
         self.assertEqual((world.broker.values(), queue.waiting, queue.dead), ([b"silent", b"away"], 0, 0))
 
-    def test_blocked_broker(self):
+    def test_blocked_write_keeps_its_lease(self):
         """A blocked write neither times out nor loses its lease, however long it takes."""
         world = World(QueueCore(QueueRule(pattern="jobs", deliveries_max=1))).sink(queue="jobs")
         world.broker.blocked = "low on memory"
@@ -387,7 +387,7 @@ class SinkTests(SynchronousTestCase):
         queue = world.core.queues.registry.get("default", "jobs")
         self.assertEqual((world.broker.values(), world.broker.opened, queue.waiting, queue.dead), ([b"1"], 1, 0, 0))
 
-    def test_queue_poison(self):
+    def test_rejected_message_is_dead_lettered(self):
         """What the broker will never take is a dead letter of the queue."""
         world = World().sink(queue="jobs")
         world.broker.refuse = lambda record: RecordRejection("too large", final=True)
@@ -395,7 +395,7 @@ class SinkTests(SynchronousTestCase):
         world.core.pass_time(1)
         self.assertEqual(world.core.queues.registry.get("default", "jobs").dead, 1)
 
-    def test_queue_in_a_cluster(self):
+    def test_queue_leader_sends_to_broker(self):
         """The node that leads the queue sends it."""
         cluster = Cluster(2)
         one, two = (World(each.core).sink(queue="jobs") for each in cluster.nodes.values())

@@ -116,14 +116,14 @@ class LinkTests(SynchronousTestCase):
         world.settle()
         return world
 
-    def test_nothing_lost(self):
+    def test_frames_arrive_once_in_order(self):
         """All frames arrive once and in order, and nothing is kept afterwards."""
         for seed in range(40):
             one, two = self.chaos(seed, silences=False).ends.values()
             self.assertTrue((one.got, two.got) == (two.sent, one.sent), seed)
             self.assertEqual((one.links.waiting_bytes(2, 1), two.links.waiting_bytes(1, 1), len(one.got)), (0, 0, 1))
 
-    def test_given_up(self):
+    def test_failed_link_delivers_prefix_and_reconnects(self):
         """What arrives on a link is the beginning of what was sent on one, and the nodes meet again."""
         for seed in range(60):
             world = self.chaos(seed, silences=True)
@@ -137,7 +137,7 @@ class LinkTests(SynchronousTestCase):
                 frames = [each for got in receiver.got for each in got]
                 self.assertEqual(len(frames), len(set(frames)), seed)
 
-    def test_slow_broker(self):
+    def test_slow_broker_gets_no_retransmissions(self):
         """It is not sent anything again, however long it takes."""
         world = World()
         one = world.ends[1]
@@ -159,7 +159,7 @@ class LinkTests(SynchronousTestCase):
         world.settle()
         self.assertTrue(one.send(2, b"y"))
 
-    def test_goodbye_and_silence(self):
+    def test_goodbye_or_silence_ends_link(self):
         """Either ends the link."""
         world = World(3)
         world.ends[2].links.leave()
@@ -170,13 +170,13 @@ class LinkTests(SynchronousTestCase):
         world.ends[1].links.look()
         self.assertEqual(world.ends[1].up, set())
 
-    def test_too_many(self):
+    def test_nodes_over_limit_are_ignored(self):
         """Nodes beyond the limit are ignored, and that is said."""
         end = World(3, nodes_max=1).ends[1]
         self.assertEqual(len(end.up), 1)
         self.assertIn("bus.nodes_max", end.warnings[0])
 
-    def test_nonsense(self):
+    def test_invalid_frame_restarts_link(self):
         """A packet of nobody's is ignored; a frame that means nothing ends its link, and another begins."""
         world = World()
         one, two = world.ends.values()
@@ -213,7 +213,7 @@ class NatsBytesTests(SynchronousTestCase):
 
     @settings(max_examples=50, deadline=None)
     @given(st.lists(st.integers(0, len(STREAM)), max_size=20).map(sorted))
-    def test_any_chunks(self, cuts: list[int]):
+    def test_messages_are_independent_of_chunking(self, cuts: list[int]):
         """The messages are the same however the bytes come."""
         protocol, came = nats()
         for piece in map(STREAM.__getitem__, map(slice, [0, *cuts], [*cuts, None])):
@@ -225,7 +225,7 @@ class NatsBytesTests(SynchronousTestCase):
         ]  # fmt: skip
         self.assertEqual((came, protocol.info.max_payload, protocol.error), (wanted, 9, ""))
 
-    def test_no_nats(self):
+    def test_other_protocol_ends_connection(self):
         """Anything else ends the connection with a reason."""
         for data in (b"MSG a 7 0\r\n\r\n", b"MSG a 0 -1\r\n", b"INFO [\r\n", b"PONG\r\n", b"x" * (LINE_BYTES_MAX + 1)):
             protocol, _ = nats()

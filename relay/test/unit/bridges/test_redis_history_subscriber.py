@@ -66,7 +66,7 @@ class Missed(SynchronousTestCase):
 
         self.history.append(batch, done)
 
-    def test_the_end_of_a_channel(self) -> None:
+    def test_missed_tail_is_delivered_without_new_publications(self) -> None:
         """What was stored while nobody heard is given though nothing follows; Redis may still be away."""
         self.store("a", 2)
         self.store("b", 1)
@@ -83,7 +83,7 @@ class Missed(SynchronousTestCase):
         self.store("a", 1)
         self.assertEqual(self.given[-1], ("a", 1204))
 
-    def test_lost_again(self) -> None:
+    def test_catch_up_pauses_while_disconnected(self) -> None:
         """While nothing is heard Redis is not asked, so a node that has stopped leaves no timer; then it goes on."""
         self.store("a", 1)
         self.told.hears(False)
@@ -97,7 +97,7 @@ class Missed(SynchronousTestCase):
         self.told.hears(True)
         self.assertEqual(self.given, [("a", 1), ("a", 2), ("a", 3)])
 
-    def test_a_channel_of_which_nothing_was_heard(self) -> None:
+    def test_publications_before_outage_are_not_replayed(self) -> None:
         """What was stored before the connection was lost is not given: clients have that."""
         self.store("a", 3, heard=False)
         self.clock.advance(60)
@@ -106,7 +106,7 @@ class Missed(SynchronousTestCase):
         self.told.hears(True)
         self.assertEqual(self.given, [("a", 4)])
 
-    def test_more_than_is_held(self) -> None:
+    def test_buffer_during_catch_up_is_bounded(self) -> None:
         """What is told while a channel is read is bounded, and read where it is too much."""
         self.patch(history_subscriber, "HELD_MAX", 10)
         self.store("a", 1)
@@ -118,7 +118,7 @@ class Missed(SynchronousTestCase):
         self.clock.advance(history_subscriber.AGAIN_S)
         self.assertEqual(self.given, [("a", number) for number in range(1, 52)])
 
-    def test_many_channels(self) -> None:
+    def test_untracked_channels_catch_up_by_time(self) -> None:
         """Known are so many; of others it is asked what came since."""
         self.patch(history_subscriber, "CHANNELS_MAX", 2)
         for name in "cdefa":
@@ -151,7 +151,7 @@ class Missed(SynchronousTestCase):
         self.told.hears(True)
         self.assertEqual(self.given[-1], ("b", 3))
 
-    def test_connection_that_died_silently(self) -> None:
+    def test_catch_up_covers_unnoticed_outage(self) -> None:
         """The catch-up covers the time that it took to notice the loss."""
         self.told.hears(True)
         self.clock.advance(100)

@@ -244,7 +244,7 @@ class SpanTests(ApiCase):
         accepted = f"00-{TRACE}-{found['accept publish'][0]}-01"
         self.assertEqual((event.body, event.get(kinds.TRACEPARENT)), (b"X", accepted))
 
-    def test_slow_hook(self):
+    def test_message_stays_in_trace_after_slow_hook(self):
         """What follows from a message that a hook has held up still belongs to its trace."""
         waiting: Deferred[None] = Deferred()
         plugin = type("Plugin", (), {"name": "slow", "before_subscribe": staticmethod(lambda *args: waiting)})()
@@ -259,7 +259,7 @@ class SpanTests(ApiCase):
         self.assertEqual(set(happened), {f"00-{TRACE}-{accepted}-01"})
         self.assertEqual(CURRENT.get(), "")
 
-    def test_other_node(self):
+    def test_delivery_continues_other_nodes_trace(self):
         """What has come from another node is delivered as a part of what that one has accepted."""
         self.begin(one_in=0)
         session = self.bob.connection.session

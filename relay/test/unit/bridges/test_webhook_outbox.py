@@ -79,7 +79,7 @@ def told(group: OutboxBatch | None) -> list[str]:
 class OrderTests(SynchronousTestCase):
     """What goes when."""
 
-    def test_in_order_for_each_lane(self):
+    def test_each_partition_is_sent_in_order(self):
         """While a lane's events are under way, its others wait; other lanes go on; a group has at most batch_max."""
         world = World(batch_max=3)
         world.take("a1", "a2", "b1", "b2", "c1")
@@ -95,7 +95,7 @@ class OrderTests(SynchronousTestCase):
         self.assertEqual(told(world.next()), ["a3", "b2"])
         self.assertEqual(world.kept(), ["b2", "a3", "d1"])
 
-    def test_one_put_a_turn(self):
+    def test_events_of_one_iteration_are_stored_together(self):
         """What happens in a turn is stored together; it is sent once it is stored."""
         world = World()
         batches: list[Sequence[QueuePut]] = []
@@ -108,7 +108,7 @@ class OrderTests(SynchronousTestCase):
         self.assertIsNone(world.outbox.next())
         self.assertEqual({(each.queue, each.ordering_key) for each in batches[0]}, {("$webhook.w", "a")})
 
-    def test_refused_event_is_found(self):
+    def test_rejected_event_is_isolated_by_splitting(self):
         """A refused group is cut until the refused event is alone; only its lane waits, and nothing else is counted."""
         world = World()
         world.take("a1", "b1", "c1", "c2", "c3", "d1")
@@ -131,14 +131,14 @@ class OrderTests(SynchronousTestCase):
         world.outbox.delivered(group)
         self.assertEqual(told(world.next()), ["c3", "c4"])
 
-    def test_waits_grow(self):
+    def test_backoff_doubles_with_jitter(self):
         """The wait doubles up to its maximum; a part of it is random."""
         world = World(retry_s_min=1.0, retry_s_max=60.0)
         self.assertEqual([world.outbox.wait_s(n) for n in (1, 2, 3, 7, 1000)], [1.0, 2.0, 4.0, 60.0, 60.0])
         self.patch(world.outbox, "_random", lambda: 0.0)
         self.assertEqual(world.outbox.wait_s(3), 2.0)
 
-    def test_failed_otherwise(self):
+    def test_group_is_resent_after_connection_failure(self):
         """A group that failed since nobody is there goes again as it is, or after new events when those are wanted."""
         world = World()
         world.take("a1", "b1")
@@ -151,7 +151,7 @@ class OrderTests(SynchronousTestCase):
         world.outbox.again(group)
         self.assertEqual(told(world.next()), ["a1", "b1"])
 
-    def test_failed_in_turn(self):
+    def test_failed_groups_are_retried_in_turn(self):
         """Groups that failed go in turn: one that the receiver never answers does not keep the others back."""
         world = World(batch_max=1)
         world.take("a1", "b1", "c1")
@@ -165,7 +165,7 @@ class OrderTests(SynchronousTestCase):
             world.outbox.failed(group, refused=False)
         self.assertEqual(order, ["a1", "b1", "c1", "a1"])
 
-    def test_never_answered(self):
+    def test_group_that_keeps_failing_is_split(self):
         """A group that fails again and again while others are taken is cut, too; while none is taken it is not."""
         world = World()
         world.take("a1", "b1")
@@ -202,7 +202,7 @@ class LimitTests(SynchronousTestCase):
             world.clock.pump([0.05] * 22)
         self.assertEqual((told(world.next()), world.counts.dropped, world.kept()), (["a2"], {"attempts": 1}, ["a2"]))
 
-    def test_attempts_of_some(self):
+    def test_events_in_group_exhaust_attempts_separately(self):
         """In a group some may be spent before the others."""
         world = World(attempts_max=2)
         world.take("a1")
@@ -226,7 +226,7 @@ class LimitTests(SynchronousTestCase):
         world.clock.advance(10.0)
         self.assertEqual(world.kept(), [])
 
-    def test_store_is_full(self):
+    def test_events_are_dropped_when_store_is_full(self):
         """What the store does not take is dropped; what it takes is told."""
         world = World()
 
@@ -242,7 +242,7 @@ class LimitTests(SynchronousTestCase):
 class RestartTests(SynchronousTestCase):
     """The store remembers."""
 
-    def test_goes_on(self):
+    def test_unsettled_events_are_sent_after_restart(self):
         """What was not settled is told after a restart, before what is new, with its attempts; the rest is not."""
         world = World(batch_max=2)
         world.take("a1", "a2", "a3", "b1")
@@ -256,7 +256,7 @@ class RestartTests(SynchronousTestCase):
         group = world.next()
         self.assertEqual((told(group), [each.attempts for each in group.entries]), (["a3", "a4"], [1, 0]))
 
-    def test_stopped_within_the_turn(self):
+    def test_stop_stores_last_iterations_events(self):
         """Events of the last turn are handed to the store by ``stop``."""
         world = World()
         world.outbox.take("a", b"a1", world.now_ms())
@@ -277,7 +277,7 @@ class RestartTests(SynchronousTestCase):
         self.assertEqual(world.counts.waiting, count)
         self.assertEqual(len(told(world.next())), 100)
 
-    def test_a_later_part_cannot_be_read(self):
+    def test_loading_resumes_after_failed_read(self):
         """Reading goes on where it failed: the parts before are not told twice."""
         world = World()
         world.take(*["ax"] * (LOAD_MAX + 7))
@@ -309,7 +309,7 @@ class RestartTests(SynchronousTestCase):
         world.clock.advance(0)
         self.assertEqual(told(world.next()), ["a1", "a2"])
 
-    def test_no_queue_of_others(self):
+    def test_outbox_does_not_count_against_client_queues(self):
         """The queues of clients do not count what a webhook keeps in the same store."""
         world = World()
         world.take("a1")
@@ -329,7 +329,7 @@ class RestartTests(SynchronousTestCase):
         self.assertEqual((told(world.next()), world.counts.dropped), (["a1"], {"damaged": 1}))
         self.assertEqual(world.kept(), ["a1"])
 
-    def test_settling_fails(self):
+    def test_unsettled_delivery_is_repeated_after_restart(self):
         """When the store does not take what was delivered, it is told again after a restart: at least once."""
         world = World()
         world.take("a1")
@@ -361,7 +361,7 @@ class ModelTests(SynchronousTestCase):
 
     @given(STEPS, st.integers(1, 4))
     @settings(max_examples=200, deadline=None)
-    def test_all_in_order(self, steps, batch_max):
+    def test_every_event_is_delivered_in_partition_order(self, steps, batch_max):
         """Each event is delivered, in the order of its lane; a second time only when the node was stopped meanwhile."""
         world = World(batch_max=batch_max)
         sent: list[OutboxBatch] = []

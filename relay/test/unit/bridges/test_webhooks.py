@@ -111,7 +111,7 @@ class TellingTests(SynchronousTestCase):
         self.turn()
         self.assertEqual(self.told()[2:], [[("left", "room.1"), ("left", "hall"), ("session_ended", "ann")]])
 
-    def test_every_event(self):
+    def test_every_configurable_event_is_sent(self):
         """All that can be configured happens in a session's life."""
         self.hooks(webhook(parallel_max=1))
         ann = self.core.guest("ann")
@@ -120,7 +120,7 @@ class TellingTests(SynchronousTestCase):
         self.turn()
         self.assertEqual({event for event, _ in self.told()[0]}, set(OCCURRENCES))
 
-    def test_delivered_and_failed(self):
+    def test_non_2xx_response_is_retried(self):
         """2xx is done; anything else is told again after a wait, with the same ids and a new signature."""
         self.hooks(webhook(retry_s_min=1.0))
         counts = self.core.hub.metrics.webhooks["w"]
@@ -193,7 +193,7 @@ class TellingTests(SynchronousTestCase):
         self.agent.answer(200)
         self.assertEqual(hook.taken_at, self.core.hub.wall())
 
-    def test_refused_one(self):
+    def test_operator_can_retry_rejected_event(self):
         """Likewise an event that was refused, and waits alone."""
         self.hooks(webhook(events=("user_online",), retry_s_min=100.0))
         self.core.guest("ann")
@@ -205,7 +205,7 @@ class TellingTests(SynchronousTestCase):
         hook.retry_now()
         self.assertEqual(len(self.agent.asked), 1)
 
-    def test_retry_after(self):
+    def test_retry_after_is_honoured(self):
         """A receiver is left alone for as long as it asks, up to an hour, whichever request is answered so."""
         self.hooks(webhook(batch_max=1, parallel_max=2, retry_s_max=4.0))
         for number in range(3):
@@ -230,7 +230,7 @@ class TellingTests(SynchronousTestCase):
             self.core.pass_time(5)
         self.assertEqual(len(self.agent.asked), 1)
 
-    def test_long_answer(self):
+    def test_only_response_status_counts(self):
         """The status counts, not the body: one that is long, broken off or never ends is no reason to tell it again."""
         self.hooks(webhook(timeout_s=5.0))
         counts = self.core.hub.metrics.webhooks["w"]
@@ -244,7 +244,7 @@ class TellingTests(SynchronousTestCase):
             self.core.pass_time(6)
             self.assertEqual((counts.failed, counts.waiting, counts.delivered), (0, 0, number))
 
-    def test_refuses_all(self):
+    def test_rejecting_everything_stops_batch_splitting(self):
         """A receiver that refuses everything is taken to be broken: it is not asked in parts without end."""
         self.hooks(webhook(batch_max=64, parallel_max=1, retry_s_max=2.0))
         for number in range(64):
@@ -258,7 +258,7 @@ class TellingTests(SynchronousTestCase):
         self.core.pass_time(1.1)
         self.assertEqual(len(self.agent.asked), 1)
 
-    def test_one_bad_event(self):
+    def test_bad_event_blocks_only_its_channel(self):
         """The others of its request are told at once, in other requests; it holds up its own channel only."""
         self.hooks(webhook(parallel_max=1))
         for channel in ("a", "bad", "c"):
@@ -353,7 +353,7 @@ class ConfigurationTests(SynchronousTestCase):
             file.write_text(example)
             self.assertEqual(problems(load(str(file), {"RELAY_WEBHOOK_SECRET": SECRET})), [])
 
-    def test_in_a_node(self):
+    def test_node_sends_webhooks_only_while_configured(self):
         """A node tells its webhooks what happens; without any, nothing is listened for; a reload changes that."""
         core = Core()
         config = Config(data=self.mktemp())

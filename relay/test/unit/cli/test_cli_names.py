@@ -63,7 +63,7 @@ class HelpTests(SynchronousTestCase):
 class AliasTests(SynchronousTestCase):
     """An alias does the same as the command's preferred name."""
 
-    def test_same_request(self):
+    def test_aliases_run_the_same_command(self):
         """Both names run the same implementation with the same options."""
         runs = []
         for module in (client_run, queue_run):
@@ -79,7 +79,7 @@ class AliasTests(SynchronousTestCase):
         self.assertEqual([name for name, _ in runs[::2]], ["pub", "sub", "put", "dead"])
         self.assertEqual((runs[0][1]["once"], runs[4][1]["idempotency_key"]), ("k", "k"))
 
-    def test_cluster_init(self):
+    def test_cluster_init_matches_raft_init(self):
         """``cluster init`` and ``raft init`` write the same files."""
         directory = Path(self.mktemp())
         written = []
@@ -118,13 +118,13 @@ class TokenTests(SynchronousTestCase):
             (60, {"sub": "ann", "realm": "r", "permissions": {"publish": ["a.*", "b"], "call": ["**"]}}),
         )
 
-    def test_older_forms(self):
+    def test_older_forms_create_same_claims(self):
         """``--user`` and ``make`` create the same claims, each with its own default lifetime."""
         _, claims = self.claims("create ann --publish a.*")
         self.assertEqual(self.claims("--user ann --publish a.*"), (86_400, claims))
         self.assertEqual(self.claims("make ann --may publish=a.*"), (3600, claims))
 
-    def test_invalid_pattern(self):
+    def test_invalid_pattern_error_names_option(self):
         """The error names the option."""
         result = relay("token", "create", "ann", "--call", "**.a", "--config", self.file)
         self.assertIn("--call **.a: ", str(result.exception))

@@ -79,7 +79,7 @@ class StoreCommandTests(TestCase):
         report = json.loads(self.run_command("check", "--json", self.path).output)
         self.assertEqual((report["sound"], report["publications"], report["problems"]), (True, 1200, []))
 
-    def test_check_while_running(self) -> None:
+    def test_check_works_while_node_runs(self) -> None:
         """Also while a node has it open, with what is still in the log."""
         store = self.opened()
         store.history.append([HistoryAppend("r", "new", b"x", 1, Retention())], lambda _: None)
@@ -91,7 +91,7 @@ class StoreCommandTests(TestCase):
             self.assertIsInstance(error, ConfigError)
             self.assertRegex(str(error), "in use by another process: stop the node first$")
 
-    def test_not_there(self) -> None:
+    def test_missing_store_is_reported(self) -> None:
         """No file, no store, no database."""
         other = self.mktemp()
         sqlite3.connect(other).execute("CREATE TABLE t (x)").connection.close()
@@ -105,7 +105,7 @@ class StoreCommandTests(TestCase):
         self.assertEqual((result.return_value, result.output), (1, f"{garbage}: file is not a database\n"))
         self.assertRegex(str(self.run_command("repair", garbage).exception), "nothing can be read from it")
 
-    def test_wrong_counts(self) -> None:
+    def test_wrong_counts_are_reported_and_repaired(self) -> None:
         """Counts that are wrong are told, and counted again in place."""
         self.execute("UPDATE channels SET kept = 7 WHERE channel = (SELECT min(channel) FROM channels)")
         self.execute("UPDATE queues SET waiting = 7, last = 1")
@@ -159,7 +159,7 @@ class StoreCommandTests(TestCase):
         store.run_once()
         self.assertEqual(puts[0].number, 4 + NUMBERS_SKIPPED)
 
-    def test_damaged_anywhere(self) -> None:
+    def test_repair_handles_any_damaged_page(self) -> None:
         """Whichever page is damaged, a repaired store is sound, or nothing could be read."""
         sound = Path(self.path).read_bytes()
         for page in range(1, len(sound) // PAGE_BYTES, 7):
@@ -185,7 +185,7 @@ class StoreCommandTests(TestCase):
         self.assertEqual(len(result.output.splitlines()), EACH)
         self.assertEqual(self.run_command("dump", "--realm=other", self.path).output, "")
 
-    def test_dump_lets_go(self) -> None:
+    def test_dump_does_not_block_checkpoints(self) -> None:
         """Nothing is being read while lines are taken: the log of a running node can begin anew."""
         store = self.opened()
         store.history.append([HistoryAppend("r", "big", b"x", 1000, Retention()) for _ in range(3000)], lambda _: None)
@@ -200,7 +200,7 @@ class StoreCommandTests(TestCase):
         offsets += [each["offset"] for each in lines]
         self.assertEqual(offsets, list(range(1, 3002)))
 
-    def test_log_too_large(self) -> None:
+    def test_check_aborts_before_log_grows_too_large(self) -> None:
         """A check gives up before the log of a running node grows without end."""
         store = self.opened()
         store.history.append([HistoryAppend("r", "new", b"x", 1, Retention())], lambda _: None)

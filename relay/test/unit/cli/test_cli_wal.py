@@ -68,7 +68,7 @@ class WalCommandTests(unittest.TestCase):
             ],
         )
 
-    def test_check_as_json(self):
+    def test_check_prints_json(self):
         """The same for programs."""
         result = self.run_command("check", "--json", self.directory)
         found = json.loads(result.output)
@@ -76,7 +76,7 @@ class WalCommandTests(unittest.TestCase):
         self.assertEqual(found["kinds"], {"mark": 1, "first": 1, "entry": 3, "hard_state": 1})
         self.assertEqual(found["groups"][0]["last_index"], 3)
 
-    def test_torn_tail(self):
+    def test_torn_tail_is_reported_and_left_alone(self):
         """A torn tail is said, is no fault, and is left where it is."""
         self.damage(5000, b"torn")
         result = self.run_command("check", self.directory)
@@ -105,7 +105,7 @@ class WalCommandTests(unittest.TestCase):
         self.assertEqual(lines[5].split(" ", 1)[1], "hard_state group=7 index=2 term=1 vote=9")
         self.assertEqual(len(lines), 6)
 
-    def test_dump_as_json(self):
+    def test_dump_prints_json(self):
         """One object for each record of a group, with the whole payload."""
         result = self.run_command("dump", "--json", "--group", "7", self.directory)
         records = [json.loads(line) for line in result.output.splitlines()]
@@ -120,7 +120,7 @@ class WalCommandTests(unittest.TestCase):
         self.assertEqual(len(result.stdout.splitlines()), 4)
         self.assertIn("a record fails its checksum", result.stderr)
 
-    def test_no_log(self):
+    def test_missing_log_is_usage_error(self):
         """A directory that is missing, is a file, or holds no log: the command line is wrong, status 2."""
         empty = self.mktemp()
         os.mkdir(empty)
@@ -129,7 +129,7 @@ class WalCommandTests(unittest.TestCase):
                 result = self.run_command(command, directory)
                 self.assertIsInstance(result.exception, ConfigError)
 
-    def test_segments_that_come_and_go(self):
+    def test_scan_is_retried_while_segments_change(self):
         """While a node is at work a scan that does not fit is made again; only a log at rest is called damaged."""
         scans = []
 

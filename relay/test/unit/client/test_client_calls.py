@@ -92,7 +92,7 @@ class ProviderTests(unittest.TestCase):
         self.assertEqual(found, {"a.b.c": "literal", "a.z.c": "a.*.c", "a.z": "a.**", "z": "**"})
         self.assertIs(Bench().start().core.calls.provider("x"), None)
 
-    def test_what_nobody_answers_is_refused(self) -> None:
+    def test_unhandled_call_gets_no_provider(self) -> None:
         """A pull for nobody here is answered by no_provider."""
         bench = Bench().start()
         bench.say(pull(1, "nobody"))

@@ -53,7 +53,7 @@ class ConsumerTests(SynchronousTestCase):
         self.assertIsInstance(self.bench.result("refused"), errors.Denied)
         self.consumers.join("other", "again", {}, self.bench.now)
 
-    def test_no_answer(self):
+    def test_consume_times_out_and_notifies_server(self):
         """Without an answer in time it fails, and the server is told."""
         self.consumers.join("jobs", "late", {}, self.bench.now)
         self.bench.now += 31
@@ -70,7 +70,7 @@ class ConsumerTests(SynchronousTestCase):
         bench.clear()
         bench.accept()
 
-    def test_new_session(self):
+    def test_new_session_consumes_again(self):
         """It consumes again; what was delivered before is not its to settle any more."""
         entry = self.consume()
         before = entry.generation
@@ -86,7 +86,7 @@ class ConsumerTests(SynchronousTestCase):
         self.consumers.settle(entry, entry.generation, ack, None, self.bench.now)
         self.assertEqual(self.bench.sent_kinds()[-1], "ack")
 
-    def test_refused_for_now(self):
+    def test_temporary_rejection_is_retried(self):
         """In a new session a passing refusal is asked again, a final one ends it."""
         self.consume()
         self.renew()

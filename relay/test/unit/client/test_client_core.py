@@ -85,7 +85,7 @@ class AttemptTests(unittest.TestCase):
         bench.core.link.received(1, [Message(99)], bench.now)
         self.assertEqual(bench.states[-1], "ready")
 
-    def test_hello_says_who(self) -> None:
+    def test_hello_carries_identity_and_features(self) -> None:
         """The hello carries the identity and the features."""
         bench = Bench(identity=Identity(realm="r", user="u", device="d", token="t", password="p", info={"a": 1}))
         bench.core.link.start(bench.now)
@@ -274,7 +274,7 @@ class RequestTests(unittest.TestCase):
         self.assertNotIn("pull", bench.sent_kinds())
         self.assertTrue(bench.unsettled("w") and bench.unsettled("v"))
 
-    def test_progressive_answers(self) -> None:
+    def test_progressive_replies_are_streamed(self) -> None:
         """Each reply with more is an effect of its own for a stream; without one the last counts."""
         for stream, expected in ((True, [b"1", b"2"]), (False, [])):
             bench = Bench().start()
@@ -361,7 +361,7 @@ class RequestTests(unittest.TestCase):
 class DeadlineTests(unittest.TestCase):
     """The heap of deadlines."""
 
-    def test_a_time_that_is_no_number(self) -> None:
+    def test_non_numeric_deadline_is_refused(self) -> None:
         """It is refused, and costs the other deadlines nothing."""
         bench = Bench().start()
         self.assertRaises(BadBody, bench.ask, kinds.PULL, "a", "one", timeout_s=float("nan"))
@@ -426,7 +426,7 @@ class ClosingTests(unittest.TestCase):
         self.assertEqual(bench.of(effects.Closed), [effects.Closed(None)])
         self.assertEqual(bench.result("w").outcome, "unknown")
 
-    def test_nothing_new_after_close(self) -> None:
+    def test_call_after_close_fails_as_not_done(self) -> None:
         """A call after close fails as not_done."""
         bench = Bench().start()
         bench.core.close(bench.now)

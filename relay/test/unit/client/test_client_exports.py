@@ -28,7 +28,7 @@ class ExportTests(SynchronousTestCase):
             self.assertIn(name, dir(relay.client))
         self.assertIs(relay.client.connect, aio.connect)
 
-    def test_unknown_name(self):
+    def test_unknown_name_raises_attribute_error(self):
         """An unknown name raises the usual AttributeError."""
         error = self.assertRaises(AttributeError, getattr, relay.client, "conect")
         self.assertEqual(str(error), "module 'relay.client' has no attribute 'conect'")

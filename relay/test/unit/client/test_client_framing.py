@@ -43,7 +43,7 @@ def answer(subprotocol: str, *, status: str = "101 Switching Protocols", accept:
 class AddressTests(unittest.TestCase):
     """URLs of servers."""
 
-    def test_every_scheme(self) -> None:
+    def test_every_scheme_is_parsed(self) -> None:
         """tcp, tls, unix, ws and wss, with their defaults."""
         for url, expected in {
             "tcp://h": Address("tcp", "h", 8000, ""),
@@ -57,7 +57,7 @@ class AddressTests(unittest.TestCase):
             self.assertEqual(parse(url), expected)
             self.assertEqual(parse(str(expected)), Address(*expected.__reduce__()[1][:4]))
 
-    def test_what_is_wrong_is_said(self) -> None:
+    def test_invalid_address_gives_clear_error(self) -> None:
         """An address that cannot be used is one clear sentence."""
         for url, word in {
             "http://h": "tcp://", "h:8000": "tcp://", "tcp://:8000": "host", "tcp://h:x": "port", "unix:": "path",
@@ -74,7 +74,7 @@ class AddressTests(unittest.TestCase):
 class StreamTests(unittest.TestCase):
     """Both forms on a stream."""
 
-    def test_both_forms(self) -> None:
+    def test_each_encoding_has_its_opening_bytes(self) -> None:
         """The binary form begins with the preface, the JSON form with its first object."""
         for form, opening, encode in (
             ("binary", kinds.PREFACE, binary.encode_stream), ("json", b"", text.encode_line),
@@ -108,7 +108,7 @@ class WebSocketTests(unittest.TestCase):
         self.assertTrue(framing.ready)
         return framing
 
-    def test_the_request(self) -> None:
+    def test_handshake_request_has_required_headers(self) -> None:
         """Section 4.1: the request names host, key, version and subprotocol."""
         lines = self.framing().opening.decode().split("\r\n")
         self.assertEqual(lines[0], "GET /path HTTP/1.1")
@@ -188,7 +188,7 @@ class WebSocketTests(unittest.TestCase):
 class ComposeTests(unittest.TestCase):
     """Values, fields and filters of an application as messages."""
 
-    def test_values_and_fields(self) -> None:
+    def test_values_and_fields_are_encoded(self) -> None:
         """bytes raw, str text, all else JSON; fields by name."""
         from relay.client.events import Event, compose
 
@@ -201,7 +201,7 @@ class ComposeTests(unittest.TestCase):
         self.assertEqual(packed.message.get(kinds.FILTERS), (kinds.CRC32C, kinds.GZIP))
         self.assertEqual(Event(compose(kinds.PUBLISH, "c", b"\x08\x01", {}, "protobuf")).value, b"\x08\x01")
 
-    def test_what_cannot_be_sent_is_said(self) -> None:
+    def test_unsendable_message_gives_clear_error(self) -> None:
         """Unknown fields, flags, filters and codecs, and values that have no JSON."""
         from relay.client.events import compose
 
@@ -234,7 +234,7 @@ class PageTests(unittest.TestCase):
             shown = str(default).lower() if isinstance(default, bool) else words.get(name) or f"{default:.10g}"
             self.assertEqual(told.get(name), shown, name)
 
-    def test_its_programs_are_programs(self) -> None:
+    def test_documented_examples_compile(self) -> None:
         """The examples compile, and use what there is."""
         page = DOCS / "guides/clients.md"
         require("docs")

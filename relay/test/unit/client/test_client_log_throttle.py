@@ -29,7 +29,7 @@ class Log:
 class Reports(SynchronousTestCase):
     """A callback that fails for each of a thousand messages a second."""
 
-    def test_of_one_kind(self) -> None:
+    def test_one_kind_is_logged_once_per_second(self) -> None:
         """One line a second, with how many others there were."""
         log: Any = Log()
         callbacks = Callbacks(log)
@@ -39,7 +39,7 @@ class Reports(SynchronousTestCase):
             log.time += 1.0
         self.assertEqual(log.lines, ["the callback", "the callback (999 others unreported)"])
 
-    def test_of_many_kinds(self) -> None:
+    def test_many_kinds_are_limited_per_second(self) -> None:
         """A few lines a second."""
         log: Any = Log()
         callbacks = Callbacks(log)

@@ -70,7 +70,7 @@ class RaceTests(unittest.TestCase):
         track.wait(5)
         self.assertEqual((track.attempts, track.hellos()), (list(WAYS), []))
 
-    def test_a_host_with_several_addresses(self) -> None:
+    def test_addresses_of_one_host_are_tried_in_turn(self) -> None:
         """The others are tried after the first, each a little later or when the one before is refused; then the next
         way. The one that answered is known as the way that it is."""
         track = Track("udp://one:1", "tcp://one:3")
@@ -91,7 +91,7 @@ class RaceTests(unittest.TestCase):
         track.wait(1)
         self.assertEqual(places()[4:5], [""])
 
-    def test_the_order_of_addresses(self) -> None:
+    def test_address_families_alternate(self) -> None:
         """As they were found, one family after the other, each once."""
         found = ["::1", "::2", "::1", "::3", "10.0.0.1", "10.0.0.2"]
         self.assertEqual(in_turn(found), ["::1", "10.0.0.1", "::2", "10.0.0.2", "::3"])
@@ -156,7 +156,7 @@ class RaceTests(unittest.TestCase):
         track.link.received(1, [WELCOME], track.now)
         self.assertEqual((track.link.state, track.chosen), ("ready", [1]))
 
-    def test_a_winner_that_disappoints(self) -> None:
+    def test_failed_winner_falls_back_to_next_transport(self) -> None:
         """No welcome, another protocol, or a break before it: the next way is tried, those that were dropped too."""
         for disappoint in ("lost", "silence", "nonsense"):
             track = Track(*WAYS)
@@ -175,7 +175,7 @@ class RaceTests(unittest.TestCase):
             track.say(WELCOME)
             self.assertEqual(track.link.state, "ready", disappoint)
 
-    def test_all_silent(self) -> None:
+    def test_timeout_ends_all_silent_attempts(self) -> None:
         """When none answers the time-out ends them all, and the client."""
         track = Track(*WAYS, connect_timeout_s=2.0)
         track.wait(2.4)
@@ -185,7 +185,7 @@ class RaceTests(unittest.TestCase):
         self.assertEqual(len(track.of(effects.Closed)), 1)
         self.assertEqual(track.core.next_timer(), float("inf"))
 
-    def test_a_delay_over_the_time_out(self) -> None:
+    def test_long_fallback_delay_serializes_attempts(self) -> None:
         """fallback_delay_s may be longer than an attempt: then they come one after the other."""
         track = Track(*WAYS, connect_timeout_s=1.0, fallback_delay_s=5.0)
         track.wait(3.5)
@@ -219,7 +219,7 @@ class RaceTests(unittest.TestCase):
     @settings(max_examples=100, deadline=None)
     @given(st.lists(st.tuples(st.sampled_from(("open", "maybe", "lost", "welcome", "wait")),
                               st.integers(1, 8)), max_size=40))  # fmt: skip
-    def test_any_order(self, steps: list[tuple[str, int]]) -> None:
+    def test_invariants_hold_in_any_event_order(self, steps: list[tuple[str, int]]) -> None:
         """Whatever the transports do: at most one is in use, each attempt is hung up or lost or chosen once at most,
         and no timer is overdue."""
         track = Track(*WAYS, connect_rounds_max=0)
@@ -256,13 +256,13 @@ class AddressTests(unittest.TestCase):
         self.assertEqual(parse(f"auto://host:9?key={KEY}").protection, PROVED)
         self.assertRaises(ConfigError, parse, "auto://host?form=json")
 
-    def test_several_are_one(self) -> None:
+    def test_nested_alternatives_are_flattened(self) -> None:
         """Ways of ways are flat, and each is there once."""
         both = preferred([parse("auto://host"), parse("tcp://host:8000"), parse("ws://host/ws")])
         self.assertEqual([each.scheme for each in both.ways], ["udp", "tcp", "ws"])
         self.assertRaises(ConfigError, preferred, [])
 
-    def test_protection_is_that_of_the_least(self) -> None:
+    def test_redirect_cannot_lower_protection(self) -> None:
         """A client is sent only where it is protected as well as where it was told to go."""
         for url, expected in (
             ("tcp://a", OPEN), ("kcp://a", FENCED), ("tcp://a?key=first-use", FENCED), (f"udp://a?key={KEY}", PROVED),
@@ -286,7 +286,7 @@ class AddressTests(unittest.TestCase):
         plan.learn(("udp://b", "tcp://b"))
         self.assertEqual([each.form for each in plan.addresses], ["json", "binary", "json"])
 
-    def test_kcp_options(self) -> None:
+    def test_kcp_options_come_from_query(self) -> None:
         """The query of a kcp address says its options; secrets are in no message."""
         address = parse("kcp://host?key=s+ecret&cipher=aes-128-gcm&profile=game&mtu=1200&form=json")
         self.assertEqual(dict(address.kcp), {

@@ -16,7 +16,7 @@ from relay.wire.message import Message
 class ResumeTests(unittest.TestCase):
     """Section 6."""
 
-    def test_the_session_goes_on(self) -> None:
+    def test_resume_resends_missing_frames_in_order(self) -> None:
         """The hello names session, secret and count; then what the server lacks is sent, in order, and the queue."""
         bench = Bench().start(secret="shh")
         for body in (b"1", b"2", b"3"):
@@ -98,7 +98,7 @@ class ResumeTests(unittest.TestCase):
         self.assertEqual(bench.sent_kinds()[-1], "goodbye")
         self.assertIsNone(bench.come_back().resume)
 
-    def test_skipped_frames_count_and_are_told(self) -> None:
+    def test_skipped_frames_are_counted_and_reported(self) -> None:
         """pong with skipped raises the count; the application hears of the gap."""
         bench = Bench().start()
         bench.say(event("a"), Message(kinds.PONG, fields={kinds.SKIPPED: 5}), event("b"))
@@ -352,7 +352,7 @@ class SubscriptionTests(unittest.TestCase):
         bench.say(event("a"), event("b"))
         self.assertEqual([listeners for listeners, _ in bench.delivered()], [("on a",), ()])
 
-    def test_a_node_that_cannot_yet(self) -> None:
+    def test_subscription_survives_leaderless_cluster(self) -> None:
         """A subscription outlives the moment in which the nodes of a cluster have no leader."""
         bench = Bench().start()
         bench.join("a", "on a")
@@ -368,7 +368,7 @@ class SubscriptionTests(unittest.TestCase):
         bench.say(event("a"))
         self.assertEqual((bench.of(effects.Ended), [each for each, _ in bench.delivered()]), ([], [("on a",)]))
 
-    def test_a_resumed_session_does_not(self) -> None:
+    def test_resumed_session_does_not_resubscribe(self) -> None:
         """resumed: true: the server knows."""
         bench = Bench().start()
         bench.join("a", "on a")
@@ -395,7 +395,7 @@ class SubscriptionTests(unittest.TestCase):
         bench.come_back(resumed=True, session="s1")
         self.assertEqual(bench.sent_kinds(), ["hello"])
 
-    def test_the_end_of_the_client_ends_them(self) -> None:
+    def test_closing_client_ends_subscriptions(self) -> None:
         """Listeners hear of the end: those confirmed by Ended, the others by Reject."""
         bench = Bench().start()
         bench.join("a", "on a")

@@ -114,7 +114,7 @@ class HandlerTests(SynchronousTestCase):
         self.assertEqual(first, second)
         self.check(first)
 
-    def test_no_trace(self):
+    def test_event_without_trace_starts_new_one(self):
         """An event without a trace, or with a bad one, begins another."""
         for text in ("", "x"):
             with self.tracing.span(event(text)):

@@ -37,7 +37,7 @@ class CountedTests(SynchronousTestCase):
 
     @runs(200)
     @given(st.lists(st.tuples(st.integers(0, 1), st.integers(0, 5), st.integers(0, 9)), max_size=80))
-    def test_once_and_in_order(self, steps):
+    def test_frames_arrive_once_and_in_order(self, steps):
         """Whatever a path did, one more change of it delivers and confirms all."""
         ends = End(), End()
         for side, what, at in steps:
@@ -111,7 +111,7 @@ class LinkTests(SynchronousTestCase):
                 datagrams.clear()
         self.assertEqual(got, lines)
 
-    def test_line_too_long(self):
+    def test_oversized_line_is_rejected_by_header(self):
         """It is refused by its head."""
         one, other, there, _ = self.ends(5000)
         one.write((1, 0, bytes(5000)))
@@ -166,7 +166,7 @@ class PuncherTests(SynchronousTestCase):
             puncher.told(word)  # type: ignore[arg-type]  # they are words
         self.assertTrue(puncher.missed)
 
-    def test_budget_of_a_birthday(self):
+    def test_birthday_probes_are_rate_limited(self):
         """1024 ports of the one address, no more than 400 probes in any second."""
         puncher, outlet = self.begun("birthday-callee", side(THERE, "random"), THERE, "opened", "many")
         counts = []
@@ -188,14 +188,14 @@ class PuncherTests(SynchronousTestCase):
         puncher.receive(0, answer, (THERE, 5000))
         self.assertEqual(puncher.found, hole_punch.PunchResult(0, (THERE, 5000), "birthday"))
 
-    def test_chance_of_a_miss(self):
+    def test_miss_probability_matches_documentation(self):
         """As the docs and the matrix count on."""
         ports, chance = hole_punch.PORT_MAX + 1 - hole_punch.PORT_MIN, 1.0
         for tried in range(hole_punch.PROBES_MAX):
             chance *= 1 - hole_punch.SOCKETS / (ports - tried)
         self.assertLess(chance, 1 / 470)
 
-    def test_no_guessing_at_others(self):
+    def test_unverified_address_gets_no_port_scan(self):
         """A peer that names another address than the node knows gets only the one port probed."""
         for method in ("predict", "birthday-callee", "birthday-caller"):
             puncher, outlet = self.begun(method, side(THERE, "stepping", step=1), "93.184.3.3", "opened", "many")

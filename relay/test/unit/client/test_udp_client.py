@@ -34,7 +34,7 @@ class Runtime:
 class ClientSide(SynchronousTestCase):
     """``relay.client.transports.udp`` before the server has answered."""
 
-    def test_forged_datagrams(self):
+    def test_forged_datagrams_are_ignored(self):
         """Nobody who does not know the nonce or the connection ends an attempt, or makes it go on."""
         for secure in ("", "?key=first-use"):
             sent: list[bytes] = []

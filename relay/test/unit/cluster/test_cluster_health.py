@@ -112,7 +112,7 @@ class ClusterHealthTests(SynchronousTestCase):
         cluster.until(lambda: self.kinds(victim))
         self.assertEqual({node: self.kinds(node) for node in (1, 2, 3) if self.kinds(node)}, {victim: ["divergence"]})
 
-    def test_removed_node(self):
+    def test_removed_node_reports_its_removal(self):
         leader = self.cluster.groups.elect()
         removed = next(node for node in (1, 2, 3) if node != leader.node)
         self.cluster.groups.call(leader.group().remove, removed)

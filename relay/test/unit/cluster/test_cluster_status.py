@@ -48,7 +48,7 @@ class Verdicts(SynchronousTestCase):
             self.assertTrue(status(first).well)
         self.assertEqual(list(lines(status(view("1"))))[-1], "all is well")
 
-    def test_replaced_voter(self):
+    def test_replaced_voter_is_reported(self):
         """A group of slots that counts it, on one node only, or as one that is on its way out."""
         self.troubled(status(view("1", voters=(*NODES, "9"))), "group 2 on node 1 still counts node 9")
         self.troubled(status(view("1", outgoing=("1", "2", "9"))), "still counts node 9")

@@ -55,14 +55,14 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual((first.duty, second.duty), ("n1", "n1"))
         self.assertIsNone(second.token)
 
-    def test_many_elections(self) -> None:
+    def test_elections_are_independent(self) -> None:
         """Elections do not concern one another."""
         some = [self.campaign(node, f"job.{n}") for n in range(20) for node in (n % 3 + 1, (n + 1) % 3 + 1)]
         self.cluster.run(0.2)
         for pair in zip(some[::2], some[1::2], strict=True):
             self.assertEqual(sorted(each.state for each in pair), [ON_DUTY, STANDBY])
 
-    def test_callbacks_that_fail(self) -> None:
+    def test_failing_callback_harms_no_other_candidate(self) -> None:
         """A candidate whose own code fails harms no other one, of this node either."""
 
         def fail(candidacy: ICandidacy) -> None:
@@ -74,7 +74,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual((bad.state, good.state), (ON_DUTY, ON_DUTY))
         self.assertTrue(self.flushLoggedErrors(SystemExit))
 
-    def test_give_up(self) -> None:
+    def test_resigning_hands_over_within_100_ms(self) -> None:
         """After giving up the next is on duty, within 100 ms, with a larger token; never two at once."""
         first, second, third = self.campaign(1), self.campaign(2), self.campaign(3)
         self.cluster.run(0.2)
@@ -131,7 +131,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.run(2.0)
         self.assertEqual((first.state, second.state), (STANDBY, ON_DUTY))
 
-    def test_change_of_leader(self) -> None:
+    def test_raft_leader_change_keeps_elected_leader(self) -> None:
         """A change of the group's leader, and a while without any, changes no duty while leases last."""
         first, second = self.campaign(1), self.campaign(2)
         self.cluster.run(0.1)
@@ -142,7 +142,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.run(5.0)
         self.assertEqual((first.state, first.token, second.state), (ON_DUTY, token, STANDBY))
 
-    def test_long_without_leader(self) -> None:
+    def test_long_outage_suspends_leadership(self) -> None:
         """Longer than the lease without a leader: nobody can say who is on duty; then it is the same one again."""
         first, second = self.campaign(1), self.campaign(2)
         self.cluster.run(0.1)
@@ -169,7 +169,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.run(1.0)
         self.assertEqual(candidacy.state, ON_DUTY)
 
-    def test_lease_is_let_go(self) -> None:
+    def test_former_candidate_releases_lease(self) -> None:
         """A node that is no candidate any more keeps no lease, and can become one again."""
         candidacy = self.campaign(1)
         self.cluster.run(0.1)
@@ -180,7 +180,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.run(0.1)
         self.assertEqual(candidacy.state, ON_DUTY)
 
-    def test_lost_answers(self) -> None:
+    def test_lost_replies_do_not_change_result(self) -> None:
         """Answers and proposals that are lost change nothing in the end."""
         self.cluster.lose_answers = 2
         first = self.campaign(1)
@@ -227,7 +227,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertRaises(Conflict, elections.campaign, "job", print)
         self.assertRaises(LimitExceeded, elections.campaign, "other", print)
 
-    def test_session_gone(self) -> None:
+    def test_expired_session_is_reopened(self) -> None:
         """When the state has let a node's session go, the node opens another and nothing is lost."""
         first = self.campaign(1)
         self.cluster.run(0.1)
@@ -277,7 +277,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         verifyObject(IElections, self.elections["a"])
         verifyObject(ICandidacy, self.elections["a"].campaign("job", print))
 
-    def test_one_on_duty(self) -> None:
+    def test_first_candidate_leads_and_later_ones_wait(self) -> None:
         """After listening for a while one is on duty; one who comes later stands by, whatever its name."""
         some = [self.elections[name].campaign("job", id) for name in "bc"]
         self.run_for(1.0)
@@ -288,7 +288,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.run_for(5)
         self.assertEqual(self.states([*some, late]), [ON_DUTY, STANDBY, STANDBY])
 
-    def test_give_up(self) -> None:
+    def test_resigning_hands_over_within_100_ms(self) -> None:
         """Giving up is told, the next does not wait for a time-out: it is on duty within 100 ms."""
         some = [self.elections[name].campaign("job", id) for name in "abc"]
         self.run_for(3)
@@ -336,7 +336,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.assertRaises(Conflict, elections.campaign, "job", print)
         self.assertRaises(LimitExceeded, elections.campaign, "other", print)
 
-    def test_others_max(self) -> None:
+    def test_candidates_over_limit_are_ignored(self) -> None:
         """More candidates than are remembered are not heard."""
         self.patch(heartbeat_elections, "OTHERS_MAX", 2)
         candidacy: Any = self.elections["a"].campaign("job", id)

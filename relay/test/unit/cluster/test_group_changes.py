@@ -26,7 +26,7 @@ def last_index(member: Member) -> int:
 class MemberTests(SynchronousTestCase):
     """Changes of membership while the group runs."""
 
-    def test_learner(self):
+    def test_learner_catches_up_and_is_promoted(self):
         """A learner catches up, from a snapshot as nothing else reaches back, and is promoted."""
         cluster = GroupCluster(4, founders=3)
         leader = cluster.elect()
@@ -41,7 +41,7 @@ class MemberTests(SynchronousTestCase):
         self.assertEqual((members.voters, members.learners), ((1, 2, 3, 4), ()))
         cluster.call(cluster[4].group().propose, b"from the new one")
 
-    def test_not_caught_up(self):
+    def test_lagging_learner_is_not_promoted(self):
         """A learner that lacks entries, or is not there, is not promoted."""
         cluster = GroupCluster(4, founders=3)
         leader = cluster.elect()
@@ -61,7 +61,7 @@ class MemberTests(SynchronousTestCase):
                 cluster.kill(node)
         self.assertRaises(DeadlineExceeded, cluster.call, leader.group().propose, b"x")
 
-    def test_removed_while_it_writes(self):
+    def test_removed_leader_keeps_running_other_groups(self):
         """A leader that is removed before its own disk is done goes on with its other groups."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -100,7 +100,7 @@ class MemberTests(SynchronousTestCase):
         leader.group().add_learner(4, lambda result, error: None)
         self.assertRaises(Conflict, cluster.call, leader.group().add_learner, 5)
 
-    def test_too_much_is_not_committed(self):
+    def test_change_over_uncommitted_limit_is_refused(self):
         """A change that the leader has no room for is refused; whoever asked for it is told so."""
         cluster = GroupCluster(uncommitted_bytes_max=1000)
         leader = cluster.elect()
@@ -141,7 +141,7 @@ class SnapshotTests(SynchronousTestCase):
         self.assertEqual(cluster[node].machines[1].restored, 1)
         cluster.until(lambda: cluster.commands(node) == before)
 
-    def test_asked_for(self):
+    def test_requested_snapshot_reports_its_index(self):
         """``take_snapshot`` tells the index, twice the same without anything new."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -150,7 +150,7 @@ class SnapshotTests(SynchronousTestCase):
         self.assertEqual(index, leader.group().applied)
         self.assertEqual(cluster.call(leader.group().take_snapshot), index)
 
-    def test_disk_full(self):
+    def test_snapshot_fails_on_full_disk(self):
         """A snapshot that does not fit has failed, and says so; the next one may fit."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -161,7 +161,7 @@ class SnapshotTests(SynchronousTestCase):
         leader.disk.capacity_bytes = capacity
         self.assertEqual(cluster.call(leader.group().take_snapshot), leader.group().applied)
 
-    def test_machine_fails(self):
+    def test_failing_state_machine_snapshot_stops_node(self):
         """A machine that cannot show its state ends the node."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -186,7 +186,7 @@ class SnapshotTests(SynchronousTestCase):
             cluster.run(0.5)
         return cluster, leader, behind
 
-    def test_installed_while_heartbeats_go_on(self):
+    def test_snapshot_transfer_does_not_delay_heartbeats(self):
         """Chunks on a slow link hold up neither heartbeats nor commits, and nobody campaigns."""
         cluster, leader, behind = self.lagging()
         term = leader.group().term
@@ -217,7 +217,7 @@ class SnapshotTests(SynchronousTestCase):
         cluster.run(0.1)
         self.assertEqual(len([each for each in cluster.frames[first:] if each[2] == SNAPSHOT]), 3)
 
-    def test_link_breaks(self):
+    def test_interrupted_snapshot_is_resent(self):
         """A snapshot that was cut short is sent again, from its beginning."""
         cluster, leader, behind = self.lagging()
         cluster.delay_s = lambda lane, frame: 0.02 if lane == SNAPSHOT else 0.001
@@ -233,7 +233,7 @@ class SnapshotTests(SynchronousTestCase):
         assert leader.groups is not None and behind.groups is not None
         self.assertEqual((leader.groups.turn.sending, behind.groups.turn.receiving), (0, 0))
 
-    def test_receiver_crashes(self):
+    def test_snapshot_is_resent_after_receiver_crash(self):
         """One that dies while it receives comes back without it, and gets it then."""
         cluster, leader, behind = self.lagging()
         cluster.delay_s = lambda lane, frame: 0.02 if lane == SNAPSHOT else 0.001
@@ -244,7 +244,7 @@ class SnapshotTests(SynchronousTestCase):
         cluster.restart(behind.node)
         cluster.until(lambda: cluster.commands(behind.node) == cluster.commands(leader.node))
 
-    def test_overtaken(self):
+    def test_older_snapshot_does_not_replace_newer(self):
         """A snapshot that is still being taken when the leader's later one arrives does not take its place."""
         cluster, leader, behind = self.lagging()
         cluster.restart(behind.node)
@@ -265,7 +265,7 @@ class SnapshotTests(SynchronousTestCase):
         self.assertEqual(taking.newest_index, newest)
         self.assertIsNone(taking._taking)
 
-    def test_refused_chunks(self):
+    def test_invalid_chunks_are_ignored_or_rejected(self):
         """Chunks without their beginning are ignored, a first one without its message is no frame of ours."""
         cluster = GroupCluster()
         cluster.elect()
@@ -281,7 +281,7 @@ class SnapshotTests(SynchronousTestCase):
 class DiskTests(SynchronousTestCase):
     """The log is full, or fails."""
 
-    def test_full(self):
+    def test_proposals_wait_while_log_is_full(self):
         """Proposals wait while the log has no room; what the core handed out is written when it has."""
         cluster = GroupCluster(1)
         leader = cluster.elect()
@@ -304,7 +304,7 @@ class DiskTests(SynchronousTestCase):
         cluster.until(lambda: first and second)
         self.assertEqual((first, second), ([1, None], [2, None]))
 
-    def test_leader_full(self):
+    def test_leader_with_full_disk_hands_over(self):
         """A leader whose disk is full lets another one lead, so that the group goes on; with room it follows."""
         cluster = GroupCluster()
         full = cluster.elect()
@@ -343,7 +343,7 @@ class InboundTests(SynchronousTestCase):
         self.groups = self.cluster[1].groups
         assert self.groups is not None
 
-    def test_wrong_sender(self):
+    def test_wrong_sender_ends_link(self):
         """Messages from or to another node than the link's, and kinds that do not come this way, end the link."""
         assert self.groups is not None
         for message in (
@@ -356,7 +356,7 @@ class InboundTests(SynchronousTestCase):
             frame = encode_raft([raft_part(1, encode_message(message))])
             self.assertRaises(RemoteProtocolError, self.groups.received, 2, frame)
 
-    def test_unknown_group(self):
+    def test_unknown_group_is_counted_and_ignored(self):
         """A message for a group that is not here is counted, and the link stays."""
         assert self.groups is not None
         self.groups.received(2, encode_raft([raft_part(77, encode_message(Message(MSG_APP_RESP, 1, 2, 5)))]))
@@ -364,7 +364,7 @@ class InboundTests(SynchronousTestCase):
         self.assertEqual(self.groups.inbound.unknown, 2)
 
     @given(st.integers(0, 9), st.binary(max_size=64))
-    def test_garbage(self, kind: int, rest: bytes) -> None:
+    def test_garbage_never_stops_node(self, kind: int, rest: bytes) -> None:
         """Garbage is a RemoteProtocolError or nothing, and never the end of the node."""
         groups = GARBAGE.groups
         assert groups is not None

@@ -117,7 +117,7 @@ class PrepareTests(SynchronousTestCase):
         start = begin(self.disk.stores, 1, machine)
         self.assertEqual((start.applied, machine.commands, start.conf_state.voters), (8, [b"s"], VOTERS))
 
-    def test_damaged_snapshot(self):
+    def test_damaged_snapshot_falls_back_to_previous(self):
         """When the newest is damaged the one before does, with its own configuration."""
         self.prepare()
         self.disk.entries(2, 10)
@@ -131,7 +131,7 @@ class PrepareTests(SynchronousTestCase):
         start = begin(self.disk.stores, 1, ListMachine())
         self.assertEqual((start.applied, start.conf_state.voters), (5, (1, 2)))
 
-    def test_received(self):
+    def test_received_snapshot_replaces_log_after_crash(self):
         """A snapshot that was received before a crash, and not recorded, takes the log's place."""
         self.prepare()
         self.disk.entries(2, 3)
@@ -155,7 +155,7 @@ class PrepareTests(SynchronousTestCase):
         self.assertEqual((log.first_index(), log.last_index(), log.initial_state()[0]), (9, 8, HardState(3, 0, 8)))
         self.assertEqual(begin(self.disk.stores, 1, ListMachine()).applied, 8)
 
-    def test_received_then_without_power(self):
+    def test_received_snapshot_survives_later_power_cut(self):
         """… also when the process was killed before the snapshot's name was durable, and the power fails later."""
         for seed in range(8):
             self.disk = Disk()
@@ -184,7 +184,7 @@ class PrepareTests(SynchronousTestCase):
         self.prepare()
         self.assertEqual(self.disk.log.group(1).initial_state()[0], HardState(9, 2, 50))
 
-    def test_entries_missing(self):
+    def test_log_with_missing_entries_is_refused(self):
         """A log that begins behind the newest snapshot is refused, and one without any."""
         self.prepare()
         self.disk.entries(2, 10)
@@ -193,7 +193,7 @@ class PrepareTests(SynchronousTestCase):
         self.disk.snapshot(5)
         self.refused("begins at 9", "ends at 5")
 
-    def test_other_term(self):
+    def test_snapshot_of_other_log_is_refused(self):
         """A snapshot of another log is refused."""
         self.prepare()
         self.disk.entries(2, 10)
@@ -313,7 +313,7 @@ class IdentityTests(SynchronousTestCase):
             path.write_text(content)
             self.assertIn(FILE, str(self.assertRaises(ConfigError, self.load)))
 
-    def test_refuses_emptied(self):
+    def test_wiped_node_is_refused(self):
         """Who comes back with another directory is refused; the same one, and strangers, are not."""
         identity = self.load()
         identity.meet(3, b"3" * 16)
@@ -354,7 +354,7 @@ class ProposalTests(SynchronousTestCase):
             done(result, error)
         self.outcomes.clear()
 
-    def test_in_pieces(self):
+    def test_block_is_applied_in_any_pieces(self):
         """A block is applied in any number of pieces, with others' entries around it."""
         self.proposals.placed(5, 2, self.add(1, 2, 3), 0)
         self.apply(3, 1, 2, 2)
@@ -364,13 +364,13 @@ class ProposalTests(SynchronousTestCase):
         self.assertEqual(self.told[1:], [(2, "r6", ""), (3, "r7", "")])
         self.assertEqual(self.proposals.count, 0)
 
-    def test_replaced(self):
+    def test_replaced_entry_is_not_done(self):
         """Another term's entry at its index: not done; the beginning may be kept all the same."""
         self.proposals.placed(5, 2, self.add(1, 2, 3), 0)
         self.apply(5, 2, 3, 3)
         self.assertEqual(self.told, [(1, "r5", ""), (2, None, "not_done"), (3, None, "not_done")])
 
-    def test_overlap(self):
+    def test_blocks_of_two_leaders_may_overlap(self):
         """A block of an earlier leadership, and one of a later leader at the same indexes."""
         self.proposals.placed(5, 2, self.add(1, 2), 0)
         number = self.proposals.forwarded(9, self.add(3), 0)
@@ -378,7 +378,7 @@ class ProposalTests(SynchronousTestCase):
         self.apply(5, 3, 3)
         self.assertEqual(sorted(self.told), [(1, None, "not_done"), (2, None, "not_done"), (3, "r5", "")])
 
-    def test_answered_late(self):
+    def test_late_response_gives_unknown_outcome(self):
         """The place is told after it was applied: the result is gone, the outcome unknown."""
         number = self.proposals.forwarded(9, self.add(1), 0)
         self.proposals.answered(number, 5, 3, 5, 0)
@@ -386,7 +386,7 @@ class ProposalTests(SynchronousTestCase):
         self.tell()
         self.assertEqual(self.told, [(1, None, "unknown")])
 
-    def test_skipped(self):
+    def test_entries_skipped_by_snapshot_are_unknown(self):
         """A snapshot over them: unknown up to its index, the rest go on."""
         self.proposals.placed(5, 2, self.add(1, 2, 3), 0)
         self.proposals.skipped(6)
@@ -409,7 +409,7 @@ class ReadTests(SynchronousTestCase):
         self.outcomes: list[Outcome] = []
         self.reads = PendingReads(self.outcomes, boot=7)
 
-    def test_batches(self):
+    def test_later_reads_wait_for_next_request(self):
         """What came before a request is served by it; what came after waits for the next."""
         first, second = object(), object()
         self.reads.add(first, 0)  # type: ignore[arg-type]  # only carried
@@ -424,7 +424,7 @@ class ReadTests(SynchronousTestCase):
         self.assertEqual(self.outcomes, [(first, None, None)])
         self.assertNotEqual(self.reads.ask(2, 6), context)
 
-    def test_late_answers(self):
+    def test_stale_responses_serve_no_reads(self):
         """The answer to an earlier request, or to another life of the process, serves nothing."""
         self.reads.add(object(), 0)  # type: ignore[arg-type]  # as above
         context = self.reads.ask(0, 6)
@@ -462,7 +462,7 @@ class ForwarderTests(SynchronousTestCase):
         self.assertFalse(seen.is_new(2, 100, 6, 1))
         self.assertTrue(seen.is_new(3, 100, 6, 1))
 
-    def test_change_replaced(self):
+    def test_replaced_membership_change_is_not_done(self):
         """A change of membership whose place another entry took has failed for certain."""
         outcomes: list[Outcome] = []
         changes = PendingConfChanges(outcomes)

@@ -37,7 +37,7 @@ class CommitTests(SynchronousTestCase):
         cluster.until(lambda: all(cluster.commands(node) == [b"a"] for node in (1, 2, 3)))
         self.assertEqual(outcome, [1, None])
 
-    def test_follower(self):
+    def test_follower_forwards_proposals(self):
         """A follower's proposals are forwarded; each gets what its own node's machine returned."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -49,7 +49,7 @@ class CommitTests(SynchronousTestCase):
         proposes = [each for each in cluster.frames if each[3][0] == frames.PROPOSE]
         self.assertEqual(len(proposes), 1, "what is proposed in one turn goes in one frame")
 
-    def test_one_write(self):
+    def test_proposals_of_one_iteration_share_one_write(self):
         """What is proposed in one turn is one append and one write of the log."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -96,7 +96,7 @@ class CommitTests(SynchronousTestCase):
             self.assertEqual(self.assertRaises(BadBody, cluster.call, leader.group().propose, data).outcome, "not_done")
         self.assertEqual(cluster.call(leader.group().propose, b"x" * 1000), 1)
 
-    def test_limits(self):
+    def test_pending_proposals_and_reads_are_limited(self):
         """More than ``proposals_max`` proposals and ``reads_max`` reads that wait are refused."""
         cluster = GroupCluster(proposals_max=3, reads_max=2)
         leader = cluster.elect()
@@ -130,7 +130,7 @@ class CommitTests(SynchronousTestCase):
         cluster.until(lambda: outcome)
         self.assertEqual(outcome, [1, None])
 
-    def test_no_leader(self):
+    def test_proposal_without_leader_is_not_done(self):
         """Where none is found in time, it has failed for certain."""
         cluster = GroupCluster(request_ticks=20)
         cluster.kill(2)
@@ -138,7 +138,7 @@ class CommitTests(SynchronousTestCase):
         failed = self.assertRaises(DeadlineExceeded, cluster.call, cluster[1].group().propose, b"x")
         self.assertEqual(failed.outcome, "not_done")
 
-    def test_overwritten(self):
+    def test_overwritten_proposal_is_not_done(self):
         """What another leader's entry replaced has failed for certain; what is not settled in time is unknown."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -157,7 +157,7 @@ class CommitTests(SynchronousTestCase):
         self.assertEqual((lost[0], lost[1].outcome), (None, "not_done"))
         cluster.until(lambda: cluster.commands(leader.node) == [b"kept"])
 
-    def test_unknown(self):
+    def test_timed_out_proposal_is_unknown(self):
         """A proposal that is neither committed nor replaced when time is up is unknown."""
         cluster = GroupCluster(request_ticks=20)
         leader = cluster.elect()
@@ -167,7 +167,7 @@ class CommitTests(SynchronousTestCase):
         failed = self.assertRaises(DeadlineExceeded, cluster.call, leader.group().propose, b"x")
         self.assertEqual(failed.outcome, "unknown")
 
-    def test_forwarded_and_lost(self):
+    def test_forwarded_proposal_is_unknown_if_leader_dies(self):
         """A follower's proposal whose leader vanishes before it answers is unknown at once."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -178,7 +178,7 @@ class CommitTests(SynchronousTestCase):
         cluster.run(0.01)
         self.assertEqual(outcome[1].outcome, "unknown")
 
-    def test_forwarded_and_silent(self):
+    def test_forwarded_proposal_is_unknown_if_leader_is_silent(self):
         """… and at the latest when another one leads, if it only says nothing."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -190,7 +190,7 @@ class CommitTests(SynchronousTestCase):
         self.assertEqual(outcome[1].outcome, "unknown")
         self.assertNotIn(follower.group().leader, (0, leader.node))
 
-    def test_forwarded_twice(self):
+    def test_duplicated_forward_is_appended_once(self):
         """A forwarded proposal that the network delivers twice is appended once."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -203,7 +203,7 @@ class CommitTests(SynchronousTestCase):
         cluster.run(0.1)
         self.assertEqual(cluster.commands(leader.node), [b"once"])
 
-    def test_machine_fails(self):
+    def test_failing_state_machine_stops_node(self):
         """A machine that raises ends the node: members would differ."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -221,7 +221,7 @@ class CommitTests(SynchronousTestCase):
         self.assertIsInstance(outcome[1], Unavailable)
         self.assertIsInstance(self.assertRaises(Unavailable, cluster.call, member.group().propose, b"y"), RelayError)
 
-    def test_stopped_with_writes_under_way(self) -> None:
+    def test_writes_completing_after_stop_are_ignored(self) -> None:
         """What becomes durable while a node stops is nobody's any more: the log, then closed, is asked for nothing."""
         cluster = GroupCluster()
         member = cluster.elect()
@@ -270,7 +270,7 @@ class QuietTests(SynchronousTestCase):
             self.assertEqual(member.groups.turn.active, {})
         self.assertEqual({len(each) for each in self.beats(cluster, 1.0)}, {0})
 
-    def test_stays_quiet(self):
+    def test_idle_group_holds_no_elections(self):
         """Nobody campaigns in a quiet group, however long."""
         cluster = GroupCluster()
         cluster.run(3.0)
@@ -278,7 +278,7 @@ class QuietTests(SynchronousTestCase):
         cluster.run(20.0)
         self.assertEqual({each.group().term for each in cluster.running()}, {term})
 
-    def test_woken_by_proposals(self):
+    def test_proposal_wakes_idle_group(self):
         """A proposal on any node wakes the group, which becomes quiet again."""
         cluster = GroupCluster()
         for node in (1, 2, 3):
@@ -288,7 +288,7 @@ class QuietTests(SynchronousTestCase):
         cluster.run(3.0)
         self.assertTrue(all(each.group().status().quiet for each in cluster.running()))
 
-    def test_leader_gone(self):
+    def test_idle_group_replaces_dead_leader_quickly(self):
         """A quiet group whose leader's process is gone has another one sooner than by an election time-out."""
         cluster = GroupCluster()
         cluster.run(3.0)
@@ -298,7 +298,7 @@ class QuietTests(SynchronousTestCase):
         cluster.elect()
         self.assertLess(cluster.clock.seconds() - begun, 0.3)
 
-    def test_leader_silent(self):
+    def test_idle_group_replaces_silent_leader(self):
         """… and one whose node says nothing any more, too: nodes' beats are enough to find out."""
         cluster = GroupCluster()
         cluster.run(3.0)
@@ -306,7 +306,7 @@ class QuietTests(SynchronousTestCase):
         cluster.delay_s = lambda lane, frame: 1e9 if cluster.frames[-1][0] == leader.node else 0.001
         cluster.until(lambda: any(each.group().leading for each in others(cluster, leader)), 2.0)
 
-    def test_one_node_down(self):
+    def test_group_becomes_idle_with_one_node_down(self):
         """With one node gone the others' group becomes quiet all the same; when it comes back it catches up."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -335,7 +335,7 @@ class LeaderTests(SynchronousTestCase):
         self.assertEqual((done, outcome[1], after[1]), ([None], None, None))
         self.assertIs(cluster.leader(), target)
 
-    def test_transfer_refused(self):
+    def test_transfer_to_invalid_target_is_refused(self):
         """Not to oneself, a stranger, or nobody known."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -358,7 +358,7 @@ class LeaderTests(SynchronousTestCase):
         for number in range(1, 7):
             self.assertIsNot(cluster.elect(number), leader)
 
-    def test_retire_alone(self):
+    def test_node_without_successor_stops_anyway(self):
         """Where nobody can take over, that does not hold it up."""
         cluster = GroupCluster(1)
         cluster.elect()
@@ -368,7 +368,7 @@ class LeaderTests(SynchronousTestCase):
         groups.retire(lambda: done.append(True))
         self.assertEqual(done, [True])
 
-    def test_spread(self):
+    def test_leadership_is_spread_evenly(self):
         """Leaderships are spread evenly over the nodes that run."""
         cluster = GroupCluster(numbers=range(1, 13), spread_ticks=10)
         for node in (2, 3):

@@ -104,7 +104,7 @@ class KeyTests(MachineTests):
         pairs, following = self.machine.range("", "", None, 9, 6)
         self.assertEqual(([pair.key for pair in pairs], following), (["a"], "a/1"))
 
-    def test_delete_prefix(self) -> None:
+    def test_prefix_delete_spares_internal_keys(self) -> None:
         """All that begin with it; never the state's own."""
         lease = self.do(c.Grant(1000)).ids[0]
         self.do(c.Campaign("job", "me", lease))
@@ -114,7 +114,7 @@ class KeyTests(MachineTests):
         self.assertEqual(self.do(c.Txn((c.DeletePrefix(""),))).outputs, (1,))
         self.assertEqual(len(self.keys()), 2)
 
-    def test_limits(self) -> None:
+    def test_key_and_transaction_limits_are_enforced(self) -> None:
         """Each limit of keys and transactions refuses, and what is refused changes nothing."""
         self.limit(
             keys_max=2, bytes_max=20, key_bytes_max=3, value_bytes_max=10, txn_operations_max=2, delete_keys_max=1,
@@ -132,7 +132,7 @@ class KeyTests(MachineTests):
         self.assertEqual(self.do(c.Txn((c.DeletePrefix(""),))).error, "limit")
         self.assertEqual(self.keys(), ["a", "ü"])
 
-    def test_history_limits(self) -> None:
+    def test_oldest_revisions_are_dropped_at_limit(self) -> None:
         """The oldest revisions go, whole, by number and by bytes; a watch from there is told."""
         self.limit(history_events_max=3)
         self.do(c.Txn((c.Put("a", b""), c.Put("b", b""))))
@@ -196,7 +196,7 @@ class LeaseTests(MachineTests):
         self.do(c.AdvanceTime(6000, 3), term=3)
         self.assertIsNone(self.machine.state.leases.get(lease))
 
-    def test_key_changes_lease(self) -> None:
+    def test_key_follows_its_latest_lease(self) -> None:
         """A key goes with the lease it was put with last."""
         first, second = self.do(c.Grant(1000)).ids[0], self.do(c.Grant(1000)).ids[0]
         self.put("a", lease=first)
@@ -207,7 +207,7 @@ class LeaseTests(MachineTests):
         self.assertEqual(self.do(c.Revoke(second)).outputs, (1,))
         self.assertEqual(self.keys(), ["b"])
 
-    def test_kept_over_a_snapshot(self) -> None:
+    def test_lease_renewal_survives_snapshot(self) -> None:
         """A renewal that no time has followed yet is part of the snapshot."""
         lease = self.do(c.Grant(1000)).ids[0]
         self.do(c.AdvanceTime(0))
@@ -218,7 +218,7 @@ class LeaseTests(MachineTests):
         self.do(c.AdvanceTime(1500))
         self.assertIsNotNone(self.machine.state.leases.get(lease))
 
-    def test_limits(self) -> None:
+    def test_lease_count_and_length_are_limited(self) -> None:
         """Number and length of leases."""
         self.limit(leases_max=1, lease_ttl_ms_min=100, lease_ttl_ms_max=200)
         for ttl_ms in (99, 201):
@@ -227,7 +227,7 @@ class LeaseTests(MachineTests):
         self.assertEqual(self.do(c.Grant(100)).error, "full")
         self.assertEqual(self.do(c.KeepAlive((1, 2))).error, "limit")
 
-    def test_moved_deadlines(self) -> None:
+    def test_renewals_leave_few_stale_deadlines(self) -> None:
         """Many renewals leave no more behind than a few for each lease."""
         lease = self.do(c.Grant(86_400_000)).ids[0]
         for now_ms in range(1000):
@@ -252,7 +252,7 @@ class SessionTests(MachineTests):
         self.assertEqual(self.put("b", lease=99, client=self.client, seq=2).error, "no_lease")
         self.assertEqual(self.put("b", client=self.client, seq=2).error, "no_lease")
 
-    def test_once_over_a_snapshot(self) -> None:
+    def test_deduplication_survives_snapshot(self) -> None:
         """Results, and what is forgotten, are part of the snapshot."""
         first = self.put("a", client=self.client, seq=2, ack=1)
         other = KeyValueMachine()
@@ -261,7 +261,7 @@ class SessionTests(MachineTests):
         self.assertEqual(self.put("a", client=self.client, seq=2), first)
         self.assertEqual(self.put("a", client=self.client, seq=1).error, "forgotten")
 
-    def test_forgotten(self) -> None:
+    def test_acknowledged_request_number_is_refused(self) -> None:
         """A number whose result was acknowledged is refused: it cannot be told whether it was done."""
         for seq in (1, 2, 4):
             self.put("a", client=self.client, seq=seq)
@@ -270,14 +270,14 @@ class SessionTests(MachineTests):
         self.assertEqual(self.put("a", client=self.client, seq=3).error, "forgotten")
         self.assertEqual(self.put("a", client=self.client, seq=10**15, ack=10**15 - 1).error, "")
 
-    def test_unknown_session(self) -> None:
+    def test_command_without_session_is_not_done(self) -> None:
         """Without its session a command is not done."""
         self.assertEqual(self.put("a", client=99, seq=1).error, "no_session")
         self.assertEqual(self.do(c.CloseSession(self.client), client=self.client, seq=1).error, "")
         self.assertEqual(self.put("a", client=self.client, seq=2).error, "no_session")
         self.assertEqual(self.keys(), [])
 
-    def test_limits(self) -> None:
+    def test_sessions_and_results_are_bounded(self) -> None:
         """The session that was idle longest makes room; unacknowledged results are bounded by number and bytes."""
         self.limit(sessions_max=2, session_results_max=2, session_bytes_max=10)
         second = self.do(c.OpenSession()).ids[0]
@@ -322,7 +322,7 @@ class BallotTests(MachineTests):
         self.assertIsNone(self.duty())
         self.assertEqual(self.do(c.Resign("job", "b")).error, "not_found")
 
-    def test_lease(self) -> None:
+    def test_simultaneous_lease_expiry_elects_a_survivor(self) -> None:
         """Several that go at once leave one on duty, never one that goes too."""
         for candidate, lease in zip("abc", self.leases, strict=True):
             self.do(c.Campaign("job", candidate, lease))
@@ -374,7 +374,7 @@ class SnapshotTests(MachineTests):
         self.assertRaises(BadSnapshot, other.restore, [data, data])
         self.assertEqual(other.state.keys.revision, 0)
 
-    def test_while_going_on(self) -> None:
+    def test_snapshot_is_unaffected_by_later_writes(self) -> None:
         """It shows the state at the time it was asked for, however late its chunks are taken."""
         for number in range(300):
             self.put(f"key {number:04}", b"v" * 2000)
@@ -396,7 +396,7 @@ class SnapshotTests(MachineTests):
         self.machine.restore(list(self.machine.snapshot()))
         self.assertEqual(told, [None])
 
-    def test_newer_version(self) -> None:
+    def test_snapshot_of_other_version_is_rejected(self) -> None:
         """A snapshot of another version is not taken for one of ours."""
         data = bytearray(b"".join(self.machine.snapshot()))
         data[5] += 1

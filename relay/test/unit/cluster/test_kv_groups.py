@@ -68,7 +68,7 @@ class GroupTests(SynchronousTestCase):
         self.cluster.until(lambda: len({each.group().applied for each in running}) == 1)
         return {digest(each.machines[1]) for each in running}  # type: ignore[arg-type]  # patched in setUp
 
-    def test_from_any_node(self) -> None:
+    def test_any_node_accepts_writes(self) -> None:
         """Any node takes writes; after a barrier any other shows them, and all come to the same state."""
         for number, node in enumerate((*self.others, self.leader)):
             self.assertTrue(self.wait(self.put(node, f"k{number}", b"v")).succeeded)
@@ -77,7 +77,7 @@ class GroupTests(SynchronousTestCase):
                 self.assertIsNotNone(self.keys[other].state.keys.get(f"k{number}"))
         self.assertEqual(len(self.digests()), 1)
 
-    def test_leader_killed(self) -> None:
+    def test_writes_apply_once_when_leader_is_killed(self) -> None:
         """Writes on another node while the leader dies, sooner or later: each is done once, whatever was lost.
 
         The leader's word where a write stands in the log comes too late, so the node has to propose it again.
@@ -103,7 +103,7 @@ class GroupTests(SynchronousTestCase):
             self.assertEqual(len(self.digests()), 1)
         self.assertGreater(repeated, 0)  # at least once the log has the same writes twice
 
-    def test_snapshot_and_restart(self) -> None:
+    def test_state_survives_snapshot_and_restart(self) -> None:
         """A node that starts from a snapshot, and one that is sent one, have the others' state."""
         for number in range(20):
             self.wait(self.put(self.leader, f"k{number}", b"v" * 100))
@@ -122,7 +122,7 @@ class GroupTests(SynchronousTestCase):
         self.use(self.others[1])
         self.assertEqual(len(self.digests()), 1)
 
-    def test_give_up(self) -> None:
+    def test_resigning_hands_over_within_100_ms(self) -> None:
         """Over three nodes whose messages and writes take 1 ms, a duty changes hands within 100 ms, both ways."""
         candidacies: list[Any] = []
         for node in self.others:
@@ -155,7 +155,7 @@ class GroupTests(SynchronousTestCase):
         assert third is not None
         self.assertRaises(RemoteProtocolError, third.received, 1, encode_said(b"nonsense"))
 
-    def test_duty_after_a_crash(self) -> None:
+    def test_successor_waits_for_crashed_leaders_lease(self) -> None:
         """The one on duty and the leader die together: the next is on duty once the lease is over, not before."""
         old = RaftElections(self.keys[self.leader], "old", 2.0).campaign("job", lambda _: None)
         self.cluster.until(lambda: old.state == ON_DUTY)
@@ -166,7 +166,7 @@ class GroupTests(SynchronousTestCase):
         self.cluster.until(lambda: new.state == ON_DUTY)
         self.assertGreater(self.cluster.clock.seconds() - killed_s, 1.0)  # a third of it may have been over
 
-    def test_read_passed_on(self) -> None:
+    def test_former_leader_forwards_reads(self) -> None:
         """A read that reaches a node that leads no more is passed on under its own sender: no error of the link."""
         third = self.cluster[self.leader].groups
         assert third is not None

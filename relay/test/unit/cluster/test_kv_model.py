@@ -192,13 +192,13 @@ class ModelTests(SynchronousTestCase):
 
     @settings(max_examples=150, deadline=None)
     @given(st.lists(commands, max_size=40), st.integers(0, 40), st.integers(1, 50))
-    def test_as_the_model(self, given_commands: list[c.Command], restart_at: int, chunk: int) -> None:
+    def test_state_machine_matches_model(self, given_commands: list[c.Command], restart_at: int, chunk: int) -> None:
         """Results, pairs, revisions and what a watch from any revision sees agree; a snapshot changes nothing."""
         self.compare(given_commands, restart_at, chunk)
 
     @settings(max_examples=300, deadline=None)
     @given(st.lists(leased, max_size=14), st.integers(0, 16))
-    def test_leases_as_the_model(self, given_commands: list[c.Command], restart_at: int) -> None:
+    def test_leases_match_model(self, given_commands: list[c.Command], restart_at: int) -> None:
         """The same for commands that mostly concern two leases."""
         self.compare(given_commands, restart_at, 50)
 
@@ -225,7 +225,7 @@ class ModelTests(SynchronousTestCase):
 
     @settings(max_examples=50, deadline=None)
     @given(st.lists(commands, max_size=30), st.integers(1, 8))
-    def test_batches(self, given_commands: list[c.Command], size: int) -> None:
+    def test_batching_does_not_change_results(self, given_commands: list[c.Command], size: int) -> None:
         """How entries are batched changes nothing."""
         entries = [Entry(index=n, term=1, data=c.encode(each)) for n, each in enumerate(FIRST + given_commands, 2)]
         one, many = KeyValueMachine(), KeyValueMachine()

@@ -57,7 +57,7 @@ class MemberTests(PresenceTestCase):
         self.assertEqual(body["count"], 4)
         self.assertEqual(sorted(each["user"] for each in body["presence"]), ["a", "ann", "b", "c"])
 
-    def test_joined_and_left(self):
+    def test_remote_watchers_see_joins_and_leaves(self):
         """Watchers on other nodes are told, by name and by pattern; nobody is told of itself."""
         eve = self.all.guest(3, "eve")
         self.ask(self.ann, kinds.SUBSCRIBE, "room", WATCHED)
@@ -90,7 +90,7 @@ class MemberTests(PresenceTestCase):
         found = sorted(each["user"] for each in msgspec.json.decode(self.ann.answer(seq).body)["presence"])
         self.assertIn(found, (["ann", "eve", "tom"], ["ann", "bob", "eve", "tom"]))
 
-    def test_occupied(self):
+    def test_occupied_and_vacated_are_reported_once(self):
         """The first member of all nodes and the last are told, each once for each watcher, wherever they are."""
         watcher = self.all.guest(3, "w")
         self.ask(watcher, kinds.SUBSCRIBE, "room.*", WATCHED)
@@ -106,7 +106,7 @@ class MemberTests(PresenceTestCase):
         expected = [("left", "one"), ("left", "two"), ("vacated", "room.1")]
         self.assertEqual((sorted(self.told(self.ann)), sorted(self.told(watcher))), (sorted(expected),) * 2)
 
-    def test_a_node_dies(self):
+    def test_dead_nodes_members_leave(self):
         """Its members are gone from lists at once; watchers hear that they left when it does not come back."""
         bob = self.all.guest(2, "bob")
         self.ask(bob, kinds.SUBSCRIBE, "room")
@@ -131,7 +131,7 @@ class MemberTests(PresenceTestCase):
         self.all.settle(0.2)
         self.assertEqual(sorted(self.told(self.ann)), [("joined", "tom"), ("left", "eve")])
 
-    def test_one_node_reports(self):
+    def test_only_one_node_reports_occupancy(self):
         """Of a channel that is occupied or not, one of the nodes that have webhooks reports."""
         heard: list[tuple[int, str]] = []
         for node in (2, 3):

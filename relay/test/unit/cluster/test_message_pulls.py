@@ -74,7 +74,7 @@ class ProcedureTests(PullTestCase):
         self.assertEqual(replies, [(b"1", 1), (b"2", 1), (b"3", 0)])
         self.nothing_is_left()
 
-    def test_parts_refused(self):
+    def test_streamed_call_is_refused_by_plain_provider(self):
         """A call that is to come in parts is not carried out with the first of them by who takes it as a whole."""
         provider = self.provider(2)
         answer = self.ann.answer(self.pull(flags=kinds.MORE))
@@ -118,7 +118,7 @@ class ProcedureTests(PullTestCase):
         self.assertEqual([each.kind for each in provider.take()], [kinds.PULL, kinds.CANCEL])
         self.nothing_is_left()
 
-    def test_provider_leaves(self):
+    def test_outcome_depends_on_when_provider_left(self):
         """One that goes while it works may have done it; one that is gone before is not asked."""
         provider = self.provider(2)
         seq = self.pull()
@@ -186,7 +186,7 @@ class ProcedureTests(PullTestCase):
         self.assertEqual((answer.get(kinds.ADDRESSED), answer.get(kinds.REACHED)), (1, 1))
         self.assertEqual([each.body for each in provider.take(kinds.PUSH)], [b"x"])
 
-    def test_user_and_session(self):
+    def test_remote_users_and_sessions_can_be_called(self):
         """A user and a session are asked wherever they are."""
         bob = self.all.guest(3, "bob")
         for target in ({"user": "bob"}, {"session": bob.connection.session.id}):
@@ -213,7 +213,7 @@ class PartsTests(PullTestCase):
         self.all.settle()
         return client.heard()
 
-    def test_one_invocation(self) -> None:
+    def test_parts_arrive_in_order_as_one_call(self) -> None:
         """All parts come in order, under one number, with results between them."""
         self.caller.say(48, 7, {"progress": True, "receive_progress": True}, "p", [1])
         ((_, request, _, details, args),) = self.heard(self.callee)
@@ -268,7 +268,7 @@ class PartsTests(PullTestCase):
         self.assertEqual([self.heard(each) for each in callees.values()], [[], [], [], []])
         self.nothing_is_left()
 
-    def test_earlier_version(self) -> None:
+    def test_older_node_receives_no_streamed_calls(self) -> None:
         """Where a node knows nothing of parts, only a callee on the caller's node gets them."""
         self.patch(self.all.messages[1].delivery, "knows", lambda what: False)
         self.caller.say(48, 7, {"progress": True}, "p")
@@ -294,7 +294,7 @@ class PolicyTests(PullTestCase):
         self.nothing_is_left()
         return list(counts.values())
 
-    def test_round_robin(self):
+    def test_round_robin_spans_nodes(self):
         """Each in turn, wherever it is: a node with two providers gets two shares."""
         providers = {node: self.provider(node, policy="round_robin") for node in (1, 2, 3)}
         second = self.provider(3, user="second", policy="round_robin")
@@ -310,7 +310,7 @@ class PolicyTests(PullTestCase):
         providers = {node: self.provider(node, policy="random") for node in (1, 2, 3)}
         self.assertGreater(min(self.share(providers)), 8)
 
-    def test_least_pending(self):
+    def test_least_pending_avoids_slow_provider(self):
         """Who does not answer gets less."""
         providers = {node: self.provider(node, policy="least_pending") for node in (2, 3)}
         for _ in range(20):
@@ -318,7 +318,7 @@ class PolicyTests(PullTestCase):
         counts = [len(provider.take(kinds.PULL)) for provider in providers.values()]
         self.assertEqual(counts, [10, 10])
 
-    def test_least_pending_of_pattern(self):
+    def test_least_pending_counts_all_names_of_pattern(self):
         """All names of a pattern count."""
         providers = {node: self.provider(node, "add.*", policy="least_pending") for node in (2, 3)}
         for number in range(20):
@@ -371,7 +371,7 @@ class PolicyTests(PullTestCase):
             self.pull(name)
             self.assertEqual(len(providers[beginning].take(kinds.PULL)), 1, name)
 
-    def test_first_and_last(self):
+    def test_first_and_last_policies_span_nodes(self):
         """Who registered first, or last, wherever that was; then the next."""
         for policy, order in (("first", (2, 3, 1)), ("last", (1, 3, 2))):
             providers = {}

@@ -72,7 +72,7 @@ class PublishTests(MessageTestCase):
         self.ask(ann, kinds.PUBLISH, "other", b"x")
         self.assertEqual(sum(ops[node, EVENT] for node in (2, 3, 4)), 2)
 
-    def test_in_order(self):
+    def test_publications_arrive_once_in_order(self):
         """What one client publishes arrives in its order, and once."""
         cluster = self.cluster()
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
@@ -95,7 +95,7 @@ class PublishTests(MessageTestCase):
         cluster.settle()
         self.assertEqual(self.bodies(bob, kinds.EVENT), [b"x"])
 
-    def test_no_echo(self):
+    def test_publisher_gets_own_event_at_most_once(self):
         """The publisher gets its own event once, or not at all."""
         cluster = self.cluster(2)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
@@ -133,7 +133,7 @@ class PublishTests(MessageTestCase):
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 0)
         self.assertEqual(cluster.transports[1].ops[2, EVENT], 0)
 
-    def test_a_lost_node(self):
+    def test_lost_node_is_reported_as_unsure(self):
         """One that is lost before it has counted is told as unsure; the others count."""
         cluster = self.cluster()
         ann, bob, eve = (cluster.guest(node, user) for node, user in ((1, "ann"), (2, "bob"), (3, "eve")))
@@ -149,7 +149,7 @@ class PublishTests(MessageTestCase):
         answer = self.ask(ann, kinds.PUBLISH, "a", b"2")
         self.assertEqual((answer.get(kinds.REACHED), answer.get(kinds.UNSURE)), (1, None))
 
-    def test_no_answer(self):
+    def test_silent_node_is_not_waited_for(self):
         """Nor is a node waited for that does not answer in time."""
         cluster = self.cluster(2)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
@@ -160,7 +160,7 @@ class PublishTests(MessageTestCase):
         self.assertEqual(ann.answer(seq).get(kinds.UNSURE), 1)
         self.assertEqual(len(cluster.messages[1].delivery.queries), 0)
 
-    def test_code_in_a_node(self):
+    def test_handler_publication_reaches_all_nodes(self):
         """What a handler publishes reaches all nodes; the number is this node's."""
         cluster = self.cluster(2)
         bob = cluster.guest(2, "bob")
@@ -194,7 +194,7 @@ class PushTests(MessageTestCase):
         self.assertEqual(answer.get(kinds.ERROR_CODE), errors.NoReceiver.code)
         self.assertEqual(self.all.transports[1].ops[2, TARGETED], 1)
 
-    def test_welcomed(self):
+    def test_welcomed_client_is_reachable_from_every_node(self):
         """Who has its welcome is reached from every node."""
         eve = Guest(self.all.cores[2])
         eve.send(kinds.HELLO, "", {"user": "eve"}, seq=0)
@@ -203,7 +203,7 @@ class PushTests(MessageTestCase):
         self.assertEqual([message.kind for message in eve.got], [kinds.WELCOME])
         self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", user="eve")), (1, 1))
 
-    def test_left_before_the_welcome(self):
+    def test_leaving_before_welcome_leaves_no_state(self):
         """A client that leaves while the others are told leaves nothing behind."""
         eve = Guest(self.all.cores[2])
         eve.send(kinds.HELLO, "", {"user": "eve"}, seq=0)
@@ -231,7 +231,7 @@ class PushTests(MessageTestCase):
         self.assertEqual(self.counts(self.ask(self.ann, kinds.PUSH, "hi", b"x", all=True)), (3, 3))
         self.assertEqual((self.bodies(self.bob2), self.bodies(other)), ([b"x"], []))
 
-    def test_ended_by_an_operator(self):
+    def test_operator_ends_sessions_on_any_node(self):
         """The sessions that are meant end on whatever node they are."""
         desks = Desks(self.all)
         first = self.all.guest(3, "eve")
@@ -243,7 +243,7 @@ class PushTests(MessageTestCase):
         for method, count in (("never", 0), ("test", 3)):
             self.assertEqual(desks.ask(1, "session.end", method=method).sessions, count)
 
-    def test_refreshed_by_an_operator(self):
+    def test_operator_refreshes_sessions_on_any_node(self):
         """Clients on all nodes are asked for a new proof of identity, by whatever says which."""
         desks = Desks(self.all)
         eves = [self.all.guest(node, "eve") for node in (1, 2, 3)]
@@ -251,7 +251,7 @@ class PushTests(MessageTestCase):
             self.assertEqual(desks.ask(1, "session.refresh", user=user, within_s=5).sessions, count)
         self.assertEqual([len(each.take(kinds.REFRESH)) for each in (*eves, self.bob)], [1, 1, 1, 0])
 
-    def test_code_in_a_node(self):
+    def test_handler_push_counts_remote_node_as_one(self):
         """For a handler another node counts as one."""
         push = Message(kinds.PUSH, "hi", b"x")
         self.assertEqual(self.all.cores[1].node.push_user("default", "bob", "", push), (2, 2))
@@ -272,7 +272,7 @@ class DeviceTests(MessageTestCase):
         """The nodes with a session of ann's."""
         return [node for node, core in self.all.cores.items() for _ in core.hub.sessions]
 
-    def test_replaced(self):
+    def test_new_session_replaces_same_device_on_other_node(self):
         """It connects to another node: the session that it had there ends, those of other devices stay."""
         self.cluster()
         one, other = self.connect(1), self.connect(1, "tablet")
@@ -283,7 +283,7 @@ class DeviceTests(MessageTestCase):
         self.assertEqual([each.peer.closed for each in (two, other)], [None, None])
         self.assertEqual(self.sessions(), [1, 2])
 
-    def test_refusal_is_late(self):
+    def test_late_refusal_of_claim_ends_session(self):
         """A node has not waited for the refusal of its claim: its session ends when the link carries again."""
         cluster = self.cluster()
         cluster.transports[3].held.add(2)
@@ -310,7 +310,7 @@ class DeviceTests(MessageTestCase):
         self.all.settle()
         self.assertIn(2, self.sessions())
 
-    def test_at_the_same_moment(self):
+    def test_one_of_two_simultaneous_sessions_survives(self):
         """Of two that come at once one stays."""
         self.cluster()
         guests = [self.connect(node) for node in (1, 2, 3)]
@@ -319,7 +319,7 @@ class DeviceTests(MessageTestCase):
         self.assertEqual(len(self.sessions()), 1)
         self.assertEqual([len(each.delivery.claims) for each in self.all.messages.values()], [0, 0, 0])
 
-    def test_after_a_partition(self):
+    def test_newer_session_wins_after_partition(self):
         """Both sides have one: the younger stays."""
         self.cluster()
         one = self.connect(1)
@@ -342,7 +342,7 @@ KEPT = Config(channels=(
 class HistoryTests(MessageTestCase):
     """Channels with history: each node has its own."""
 
-    def test_every_node_keeps_it(self):
+    def test_publication_is_stored_on_every_node(self):
         """A publication is stored on all nodes, and delivered with the offset of the node."""
         for name in ("mem.a", "disk.a"):
             cluster = self.cluster(config=KEPT)
@@ -385,7 +385,7 @@ class LinkTests(MessageTestCase):
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "old", b"4").get(kinds.REACHED), 0)
         self.check_directories()
 
-    def test_restart(self):
+    def test_restarted_node_is_resynchronized(self):
         """A node that comes back knows and has nothing, and is told all."""
         cluster = self.cluster()
         bob = cluster.guest(2, "bob")
@@ -401,7 +401,7 @@ class LinkTests(MessageTestCase):
         cluster.settle(0.2)
         self.check_directories()
 
-    def test_silent(self):
+    def test_silent_node_is_unused_until_it_responds(self):
         """A node that says nothing for a while is not used; when it speaks again it is."""
         cluster = self.cluster(2)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
@@ -413,7 +413,7 @@ class LinkTests(MessageTestCase):
         cluster.settle(1.5)
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "a", b"1").get(kinds.REACHED), 1)
 
-    def test_given_up_while_it_tells(self):
+    def test_updates_from_dropped_node_are_discarded(self):
         """What comes of a node that was given up again meanwhile is not kept: nothing would take it away."""
         cluster = self.cluster(2)
         cluster.guest(2, "bob")
@@ -448,7 +448,7 @@ class LinkTests(MessageTestCase):
         cluster.settle(0.5)
         self.assertEqual([self.bodies(each, kinds.PUSH)[-1][0] for each in receivers.values()], [29, 29])
 
-    def test_full(self):
+    def test_full_link_slows_senders_then_drops_events(self):
         """A node that takes nothing: its senders slow down, then events are left out, the newest of a key kept."""
         cluster = self.cluster(2, queue_bytes_max=10_000)
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")

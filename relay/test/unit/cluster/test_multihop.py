@@ -150,7 +150,7 @@ class Ways(SynchronousTestCase):
         self.assertEqual([(each.routes.passed, each.lost) for each in world.nodes.values()], [(0, [])] * 3)
         self.assertApproximates(world.nodes[2].routes.route(1).cost_us, 60_000, 11_000)
 
-    def test_round_a_lost_link(self):
+    def test_lost_link_is_routed_around(self):
         """The cheaper of two other nodes passes them on, until the link is back."""
         world = World(4)
         world.delay_s |= dict.fromkeys(both(1, 3), 0.1)
@@ -165,7 +165,7 @@ class Ways(SynchronousTestCase):
         self.assertTrue(world.reaches(1, 2))
         self.assertEqual(world.hops(1, 2), (2,))
 
-    def test_round_a_silent_link(self):
+    def test_silent_link_is_routed_around(self):
         """One that stands and carries nothing, one way, is gone round; what it held back is not taken afterwards."""
         world = World(3)
         world.run(3)
@@ -178,7 +178,7 @@ class Ways(SynchronousTestCase):
         self.assertEqual((len(world.nodes[2].got[1]), world.hops(1, 2), world.hops(2, 1)), (1, (2,), (1,)))
         self.assertTrue(world.reaches(1, 2))
 
-    def test_a_stopped_node(self):
+    def test_stopped_node_is_not_routed_around(self):
         """Nobody looks for another way to a node that says nothing to anybody: what waits for it is not lost."""
         world = World(3)
         world.run(3)
@@ -189,7 +189,7 @@ class Ways(SynchronousTestCase):
         world.run(3)
         self.assertEqual((world.nodes[1].lost, len(world.nodes[3].got[1])), ([], 1))
 
-    def test_three_hops(self):
+    def test_paths_are_limited_to_three_hops(self):
         """In a row of five the fourth is reached and the fifth is not; a link that dies is forgotten by all."""
         world = World(5, itertools.pairwise(range(1, 6)))
         world.run(15)
@@ -201,7 +201,7 @@ class Ways(SynchronousTestCase):
         world.run(FORGET_POLLS + 5, 0.25)
         self.assertEqual(sorted(world.nodes[1].routes.peers), [2, 3])
 
-    def test_never_reached(self):
+    def test_never_reached_node_is_reported_lost(self):
         """A node whose link came and to which none ever stood is told as lost in the end, so that it is forgotten."""
         world = World(2, ())
         world.link((2, 1))
@@ -222,7 +222,7 @@ class Ways(SynchronousTestCase):
         self.assertEqual({world.hops(3, each)[0] for each in leaves[1:]}, {3 - hub})
         self.assertTrue(world.reaches(3, 42))
 
-    def test_a_path_is_kept(self):
+    def test_path_changes_only_for_much_better_one(self):
         """It is left for one that is much better, not for one that is a little better."""
         world = World(4, itertools.product((1, 2), (3, 4)), (3, 4))
         world.run(3)
@@ -234,7 +234,7 @@ class Ways(SynchronousTestCase):
         world.run(15)
         self.assertEqual(world.hops(3, 4), (3 - hub, 4))
 
-    def test_no_room(self):
+    def test_full_intermediate_node_ends_path(self):
         """What the node between has no room for ends the way: the sender hears of it, and nothing behind it arrives."""
         world = World(3, [(1, 2), (2, 3)], (1, 3))
         world.run(1)

@@ -111,14 +111,14 @@ class Links(SynchronousTestCase):
         self.held(1, 0.2)
         self.assertEqual(self.got(), list(range(1, count + 1)))
 
-    def test_leader_heard_nothing(self):
+    def test_consumer_recovers_after_leader_drops_it(self):
         """It has given up a consumer whose node never missed it: that one goes on all the same."""
         self.consume()
         self.held(2, 7.0)
         self.put(self.ann, 1)
         self.assertEqual(self.got(), [1])
 
-    def test_leader_was_not_heard(self):
+    def test_ended_sessions_messages_are_redelivered_early(self):
         """A session has ended where the leader was given up: others get what it held before its lease is over."""
         self.consume()
         self.put(self.ann, 1)

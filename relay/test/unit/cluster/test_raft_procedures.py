@@ -56,7 +56,7 @@ class AccessTests(SynchronousTestCase):
             self.assertEqual(result.error, "")
         self.assertEqual(self.version(), 2)
 
-    def test_one_waits_long(self) -> None:
+    def test_one_slow_write_does_not_block_others(self) -> None:
         """Results that the state keeps because one write waits do not have the others refused."""
         limits = Limits(session_results_max=16)
         self.cluster = FakeCluster(self.clock, write_timeout_s=1.0, limits=limits)
@@ -68,7 +68,7 @@ class AccessTests(SynchronousTestCase):
         self.assertEqual([self.successResultOf(each).error for each in writes], [""] * 41)
         self.assertEqual((self.version("late"), self.version("k39")), (1, 1))
 
-    def test_a_listener_that_fails(self) -> None:
+    def test_failing_listener_affects_no_one_else(self) -> None:
         """It costs neither the write nor those who listen, too."""
         heard: list[object] = []
         self.keys.listen("", lambda events: sys.exit(f"{events}"))
@@ -81,7 +81,7 @@ class AccessTests(SynchronousTestCase):
         self.cluster.run(seconds)
         return waiting
 
-    def test_no_leader(self) -> None:
+    def test_write_without_leader_waits_or_is_not_done(self) -> None:
         """Without a leader it ends as not done, for certain; when one comes in time it is done."""
         self.cluster.lead(0)
         error = self.failureResultOf(self.run_for(2, self.put()), errors.Unavailable).value
@@ -122,7 +122,7 @@ class AccessTests(SynchronousTestCase):
         error = self.failureResultOf(self.run_for(0.1, waiting), errors.LimitExceeded).value
         self.assertEqual(error.outcome, "not_done")
 
-    def test_session_gone(self) -> None:
+    def test_expired_session_is_reopened(self) -> None:
         """A node whose session the state has let go opens another."""
         self.successResultOf(self.run_for(0.1, self.put()))
         (session,) = self.cluster.keys[1].state.sessions.all()
@@ -130,7 +130,7 @@ class AccessTests(SynchronousTestCase):
         self.successResultOf(self.run_for(0.1, self.put()))
         self.assertEqual(self.version(), 2)
 
-    def test_session_gone_in_between(self) -> None:
+    def test_session_expiry_between_attempts_is_unknown(self) -> None:
         """When it goes between two attempts of a write, the end is unknown."""
         self.successResultOf(self.run_for(0.1, self.put()))
         (session,) = self.cluster.keys[1].state.sessions.all()
@@ -166,7 +166,7 @@ class AccessTests(SynchronousTestCase):
         (session,) = self.cluster.keys[1].state.sessions.all()
         self.assertEqual((len(session.results), session.floor), (1, 4))
 
-    def test_writes_max(self) -> None:
+    def test_concurrent_writes_are_limited(self) -> None:
         """More writes at once than allowed are refused."""
         self.successResultOf(self.run_for(0.1, self.put()))
         some = [self.put() for _ in range(4)]
@@ -175,14 +175,14 @@ class AccessTests(SynchronousTestCase):
         for each in some[:3]:
             self.successResultOf(each)
 
-    def test_one_session(self) -> None:
+    def test_concurrent_writes_share_one_session(self) -> None:
         """Writes that begin together share one session."""
         for each in [self.put() for _ in range(3)]:
             self.run_for(0.1, each)
             self.successResultOf(each)
         self.assertEqual(len(self.keys.state.sessions), 1)
 
-    def test_no_session_in_time(self) -> None:
+    def test_writes_waiting_for_session_time_out_together(self) -> None:
         """Writes that wait for the node's session end when their time is over, not one after another."""
         self.cluster.lead(0)
         some = [self.put() for _ in range(3)]
@@ -230,7 +230,7 @@ class AccessTests(SynchronousTestCase):
         self.cluster.members[2].machine.state.keys.history.compacted = 9
         self.failureResultOf(self.start(watch.read(10)), errors.Gone)
 
-    def test_watches_max(self) -> None:
+    def test_watches_are_limited(self) -> None:
         """More watches than allowed are refused; one that is closed makes room."""
         first = self.keys.watch("", 0)
         self.keys.watch("", 0)
@@ -238,7 +238,7 @@ class AccessTests(SynchronousTestCase):
         first.close()
         self.keys.watch("", 0)
 
-    def test_leases_end(self) -> None:
+    def test_leases_expire_unless_renewed(self) -> None:
         """The leader proposes its time while there are leases, and none without; a lease is kept by renewals."""
         lease = self.successResultOf(self.run_for(0.1, self.start(self.keys.execute(Grant(500))))).ids[0]
         for _ in range(5):
@@ -250,7 +250,7 @@ class AccessTests(SynchronousTestCase):
         self.cluster.run(5.0)
         self.assertEqual(len(self.cluster.log), length)
 
-    def test_new_leader_goes_on(self) -> None:
+    def test_new_leader_continues_lease_time(self) -> None:
         """Another leader's time goes on from the last that was proposed, whatever its own clock says."""
         lease = self.successResultOf(self.run_for(0.3, self.start(self.keys.execute(Grant(2000))))).ids[0]
         self.cluster.members[1].machine.state.leases.time_ms = 0  # would be wrong if a clock counted
@@ -260,7 +260,7 @@ class AccessTests(SynchronousTestCase):
         self.cluster.run(2.0)
         self.assertIsNone(self.keys.state.leases.get(lease))
 
-    def test_limits_of_the_leader(self) -> None:
+    def test_leaders_limits_apply_to_state(self) -> None:
         """The state's limits become those of the leader's configuration."""
         limits = Limits(keys_max=7)
         cluster = FakeCluster(self.clock, limits=limits)
@@ -424,7 +424,7 @@ class ProcedureTests(SynchronousTestCase):
         errors_ = [m for m in self.guest.got if m.seq == seq and m.kind == kinds.ERROR]
         self.assertEqual(errors_[0].get(kinds.ERROR_CODE), errors.Gone.code)
 
-    def test_watch_in_pieces(self) -> None:
+    def test_large_revision_is_split_across_watch_replies(self) -> None:
         """A revision with many large changes comes in several answers, none of them too large, each change once."""
         self.patch(procedures, "ANSWER_BYTES_MAX", 1000)
         seq = self.guest.send(kinds.PULL, "$raft.watch", {"prefix": "", "revision": 1})
@@ -438,7 +438,7 @@ class ProcedureTests(SynchronousTestCase):
         )
         self.assertEqual(([*{answer["revision"] for answer in answers[:-1]}], answers[-1]["revision"]), ([1], 2))
 
-    def test_range_in_pieces(self) -> None:
+    def test_range_is_paged_by_size(self) -> None:
         """Also by size."""
         self.patch(procedures, "ANSWER_BYTES_MAX", 1000)
         for n in range(4):
@@ -446,7 +446,7 @@ class ProcedureTests(SynchronousTestCase):
         answer = self.call("range")
         self.assertEqual((len(answer["pairs"]), answer["next"]), (2, "k2"))
 
-    def test_control_characters(self) -> None:
+    def test_control_characters_are_not_shown_as_text(self) -> None:
         """What JSON would make six times as long is not shown as text."""
         self.call("put", key="a", value="\x01\n")
         self.call("put", key="b", value="\t\n")
@@ -497,7 +497,7 @@ class ProcedureTests(SynchronousTestCase):
 
     # --- the door -------------------------------------------------------------------------------------------------
 
-    def test_not_through_a_proxy(self) -> None:
+    def test_websocket_and_tls_clients_are_not_trusted(self) -> None:
         """Over WebSocket and TLS this machine is nobody special, and neither is one that is elsewhere."""
         for transport in ("ws", "wss", "tls"):
             self.assertEqual(self.call("status", self.member(transport)), "denied")
@@ -506,7 +506,7 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("status", far), "denied")
         self.assertEqual(self.call("status", self.member("unix")), {"node": 2})
 
-    def test_other_realms(self) -> None:
+    def test_local_tenant_session_is_denied(self) -> None:
         """A tenant's session on this machine stays outside."""
         self.assertEqual(self.call("status", self.member(realm="tenant")), "denied")
 
@@ -537,7 +537,7 @@ class ProcedureTests(SynchronousTestCase):
         self.core.permit = Permit(call=("$raft.**",))
         self.assertEqual(self.call("put", self.member("wss"), key="a", value="1")["revision"], 1)
 
-    def test_no_other_way(self) -> None:
+    def test_access_check_cannot_be_bypassed(self) -> None:
         """Pushes and targets do not lead through the door, names without a door stay closed, nobody may provide one."""
         codes = []
         for kind, name, fields in (

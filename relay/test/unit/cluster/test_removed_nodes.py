@@ -77,7 +77,7 @@ class MembershipTests(SynchronousTestCase):
         self.assertEqual(self.dialled(), others_of - {self.gone.node})
         self.assertEqual(len(self.lines), 1)
 
-    def test_learner(self):
+    def test_learner_is_dialled_until_removed(self):
         """A learner is no other; it is one from the file before it is added, and again only when it is removed."""
         self.dialled()
         self.change("add_learner", 4)
@@ -85,7 +85,7 @@ class MembershipTests(SynchronousTestCase):
         self.change("remove", 4)
         self.assertEqual({4, 5} & self.dialled(), {5})
 
-    def test_added_again(self):
+    def test_readded_node_is_dialled_again(self):
         """A node that is a member again is dialled again, where it was."""
         self.dialled()
         self.change("remove", self.gone.node)
@@ -94,7 +94,7 @@ class MembershipTests(SynchronousTestCase):
         self.assertIn(self.gone.node, self.dialled())
         self.assertEqual(self.links.dialers[self.gone.node].address, f"tcp:h{self.gone.node}:7400")
 
-    def test_says_something(self):
+    def test_removed_node_gets_replies_while_linked(self):
         """A removed node that only lives is not dialled; one that says more gets its answers while it is linked."""
         node = self.gone.node
         self.dialled()
@@ -110,7 +110,7 @@ class MembershipTests(SynchronousTestCase):
         self.assertNotIn(node, self.dialled())
         self.assertEqual(len([line for line in self.lines if "was removed" in line]), 1)
 
-    def test_removed_itself(self):
+    def test_node_reports_its_own_removal_once(self):
         """The node itself says so once, when its log has it, and goes on to dial."""
         links, membership = self.of(self.gone)
         membership.look()
@@ -120,7 +120,7 @@ class MembershipTests(SynchronousTestCase):
         self.assertEqual(self.lines, [f"this node, {self.gone.node}, was removed from the cluster: you can stop it"])
         self.assertEqual(len(links.dialers), 4)
 
-    def test_restart(self):
+    def test_membership_is_known_after_restart(self):
         """After a restart the founders are known, and whoever the log still has; not before the log is applied."""
         self.dialled()
         self.change("add_learner", 4)
@@ -138,7 +138,7 @@ class MembershipTests(SynchronousTestCase):
         self.assertNotIn(self.gone.node, self.dialled())
         self.assertIn(5, self.dialled())
 
-    def test_not_a_member_yet(self):
+    def test_joining_node_drops_no_peers(self):
         """A node that joins knows no configuration, and drops nobody."""
         links, membership = self.of(self.cluster[4], 1, 2, 3)
         membership.look()

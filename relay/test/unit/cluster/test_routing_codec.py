@@ -163,7 +163,7 @@ class InterestTests(SynchronousTestCase):
         self.assertEqual(known.bits, own.bits)
         self.assertEqual(occupied, {key for key, bits in own.bits.items() if bits & OCCUPIED and key[0] == CHANNEL})
 
-    def test_journal_of_few_names(self) -> None:
+    def test_journal_is_bounded_by_number_of_names(self) -> None:
         """Names that come and go leave a journal as long as there are names, or twice that, not of all changes."""
         own, names = LocalInterest(1), 2 * interest_module.CHANGES_MIN
         for number in range(10 * names):
@@ -189,7 +189,7 @@ class PartedTests(SynchronousTestCase):
     """The tables of the directory."""
 
     @given(st.lists(st.tuples(st.integers(0, 70), st.integers(0, 3), st.integers(0, 3)), max_size=60))
-    def test_as_a_dict(self, changes: list[tuple[int, int, int]]) -> None:
+    def test_table_behaves_like_dict(self, changes: list[tuple[int, int, int]]) -> None:
         """Whole or in parts it has what a dict would have; a copy gives up each key once, and changes nothing."""
         table: ShardedBitmaskDict[int] = ShardedBitmaskDict()
         plain: dict[int, int] = {}
@@ -204,7 +204,7 @@ class PartedTests(SynchronousTestCase):
         self.assertEqual(sorted(copy.pop() for _ in plain), sorted(plain))
         self.assertEqual((len(copy), table), (0, plain))
 
-    def test_short_steps(self) -> None:
+    def test_table_grows_in_small_steps(self) -> None:
         """No key makes a large table take memory in proportion to all of it, as a dict does when it grows."""
         table: ShardedBitmaskDict[str] = ShardedBitmaskDict()
         plain: dict[str, int] = {}

@@ -64,7 +64,7 @@ class Slots(SynchronousTestCase):
         self.cluster = SlotCluster(self.mktemp())
         self.addCleanup(self.cluster.close)
 
-    def test_every_node(self) -> None:
+    def test_last_values_reach_every_node(self) -> None:
         """What one has stored all know, in all groups; one that was away knows it when it is back."""
         cluster = self.cluster
         nodes = {node: Node(cluster, node).begin() for node in (1, 2, 3)}
@@ -80,7 +80,7 @@ class Slots(SynchronousTestCase):
         del wanted["c2"]
         cluster.until(lambda: {name: frame for name, frame in back.known.items() if frame} == wanted)
 
-    def test_far_behind(self) -> None:
+    def test_lagging_node_gets_values_from_snapshot(self) -> None:
         """A node that lacks more than the log has reads them from the file of another."""
         cluster = self.cluster
         away = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
@@ -159,7 +159,7 @@ class Learning(SynchronousTestCase):
         self.assertEqual(done, [True])
         self.assertEqual(self.seen(), {"a": b"new", "c": b"old"})
 
-    def test_handed_over(self) -> None:
+    def test_local_values_move_to_cluster(self) -> None:
         """What a node had before it joined goes to the cluster, unless that has another; then the node forgets it."""
         before = Disk()
         before.values = {("default", name): self.stored(name, b"before") for name in ("a", "b")}
@@ -172,7 +172,7 @@ class Learning(SynchronousTestCase):
         before.work()
         self.assertEqual(before.values, {})
 
-    def test_who_writes(self) -> None:
+    def test_only_publishers_node_writes(self) -> None:
         """The node whose client has published, and no other; an expired one is nobody's command."""
         self.core.router.last_values.publish("default", Message(kinds.EVENT, "a", b"1"), arrived=True)
         keep(self.ann, "b", b"1", ttl_ms=5000)
@@ -185,7 +185,7 @@ class Learning(SynchronousTestCase):
         ((gone,),) = (batch for batch, _ in self.disk.waiting)
         self.assertEqual((gone.channel, gone.frame, gone.expires_ms > 0), ("b", b"", True))
 
-    def test_too_large(self) -> None:
+    def test_oversized_value_is_rejected_alone(self) -> None:
         """What the cluster cannot store is refused, and nobody else's value with it."""
         large, small = keep(self.ann, "a", bytes(1000)), keep(self.ann, "b", b"1")
         self.core.clock.advance(0)
@@ -194,7 +194,7 @@ class Learning(SynchronousTestCase):
         self.assertEqual(self.ann.answer(small).kind, kinds.REPLY)
         self.assertEqual(self.seen(), {"b": b"1"})
 
-    def test_expired_before_written(self) -> None:
+    def test_expired_unwritten_value_removes_its_predecessor(self) -> None:
         """One that had taken the place of another in memory only takes the other with it."""
         keep(self.ann, "a", b"1")
         self.core.clock.advance(1)
@@ -211,7 +211,7 @@ class Learning(SynchronousTestCase):
         ((gone,),) = (batch for batch, _ in self.disk.waiting)
         self.assertEqual((gone.frame, gone.expires_ms), (b"", 0))
 
-    def test_members_who_missed_something(self) -> None:
+    def test_subscribers_reconnect_after_snapshot_gap(self) -> None:
         """The node has got a history from another: who is in that channel comes back, and is told nothing before."""
         core: Core = self.core
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -228,7 +228,7 @@ class Learning(SynchronousTestCase):
         self.assertEqual((ann.goodbye().reason, ann.take(kinds.EVENT)), (kinds.UNAVAILABLE, []))
         self.assertEqual([each.name for each in bob.take(kinds.EVENT, kinds.GOODBYE)], ["disk.2"])
 
-    def test_shared_history(self) -> None:
+    def test_patterns_find_values_of_shared_history(self) -> None:
         """A last value of a history that nodes share is found by patterns on each of them."""
         core: Core = self.core
         for offset, (retained, body) in enumerate(((True, b"1"), (False, b"2")), 1):

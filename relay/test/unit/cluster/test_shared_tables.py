@@ -82,7 +82,7 @@ class SharedTests(SynchronousTestCase):
         self.assertTrue(self.cores[3].node.unsubscribe_user("default", "ann", "news"))
         self.until_members({})
 
-    def test_without_a_majority(self) -> None:
+    def test_membership_replicates_once_majority_returns(self) -> None:
         """A membership counts here at once, and on the others when there is a majority again."""
         others = [node for node in (1, 2, 3) if node != self.leader]
         for node in others:
@@ -112,7 +112,7 @@ class SharedTests(SynchronousTestCase):
         for revocations in self.revocations.values():
             self.assertRaises(Unauthenticated, revocations.check, identity)
 
-    def test_revoked_subscription_token(self) -> None:
+    def test_revoked_subscription_token_ends_subscriptions_everywhere(self) -> None:
         """The subscriptions made with it end on every node, and their sessions stay open."""
         identity = Identity("ann", "default", permissions_for(EVERYTHING, "ann"), "jwt", token_id="t1", channel="a")
         guests = [core.guest("ann") for core in self.cores.values()]
@@ -125,7 +125,7 @@ class SharedTests(SynchronousTestCase):
         self.cluster.until(lambda: all(guest.got[-1].kind == kinds.UNSUBSCRIBE for guest in guests))
         self.assertEqual([(each.got[-1].kind, each.peer.closed) for each in guests], [(kinds.UNSUBSCRIBE, None)] * 3)
 
-    def test_begins_later(self) -> None:
+    def test_writes_wait_until_cluster_starts(self) -> None:
         """Before the cluster has begun nothing can be put, and what is wanted waits."""
         member: Any = self.cluster[1]
         clock = self.cluster.clock_of(member)

@@ -87,7 +87,7 @@ class MosquittoTests(ImportCase):
         (listener,) = self.mosquitto("")[0].listeners
         self.assertEqual((listener.address, listener.anonymous.access), ("tcp:1883:interface=127.0.0.1", "public"))
 
-    def test_acl(self):
+    def test_acl_becomes_permissions(self):
         acl = "topic read news/+\nuser ann\ntopic a b\npattern write dev/%u/#\npattern read ids/%c\n"
         self.assertRaises(ConfigError, self.mosquitto, SECURED, acl)
         config, notes = self.mosquitto(SECURED + "allow_anonymous true", acl.replace("a b", "read a b"))
@@ -144,7 +144,7 @@ class MosquittoTests(ImportCase):
         lines = "tls_version tlsv1.2\nmax_qos 2\nretain_available true\nmax_connections -1\nmax_queued_messages 9\n"
         self.assertEqual(self.mosquitto(SECURED + lines + "require_certificate false")[0].listeners[0].deny, ())
 
-    def test_connection_limit(self):
+    def test_lowest_connection_limit_applies(self):
         config, _ = self.mosquitto(f"{SECURED}max_connections 9\nlistener 1884\nmax_connections 5")
         self.assertEqual(config.limits.connections_max, 5)
 
@@ -196,7 +196,7 @@ class CentrifugoTests(ImportCase):
         self.assertIn("admin_password: not converted", notes)
         self.assertNotIn("hunter2", notes)
 
-    def test_permissions(self):
+    def test_namespace_options_become_permissions(self):
         read, both = Permit(subscribe=("n.**",)), Permit(subscribe=("n.**",), publish=("n.**",))
         subscribe = {"allow_subscribe_for_client": True}
         for options, users, guests in (

@@ -33,7 +33,7 @@ class StructTests(SynchronousTestCase):
         for cls in sections():
             self.assertTrue(cls.__doc__, cls)
 
-    def test_frozen_and_strict(self):
+    def test_sections_are_frozen_and_reject_unknown_names(self):
         """No section can be changed, and none takes a name that it does not know."""
         for cls, (_, shape) in sections().items():
             self.assertTrue(cls.__struct_config__.frozen, cls)  # type: ignore[attr-defined]  # they are structs
@@ -77,7 +77,7 @@ class StructTests(SynchronousTestCase):
         self.assertEqual(limits["properties"]["frame_bytes_max"]["minimum"], 1024)
         self.assertFalse(limits["additionalProperties"])
 
-    def test_shapes_have_words(self):
+    def test_every_setting_type_has_a_description(self):
         """There are words for whatever a setting may be."""
         for name, field in settings():
             self.assertTrue(config_shape.words(field.type), name)
@@ -100,7 +100,7 @@ class ValueTests(SynchronousTestCase):
             ],
         )
 
-    def test_everything_but_bind(self):
+    def test_default_permissions_allow_all_but_bind(self):
         """The default permissions allow all actions but taking another's name."""
         allowed = {name for name in Permit.__struct_fields__ if getattr(EVERYTHING, name) == ("**",)}
         self.assertEqual(set(Permit.__struct_fields__) - allowed, {"bind"})
@@ -110,6 +110,6 @@ class ValueTests(SynchronousTestCase):
         timing = Timing(heartbeat_s=20.0, heartbeat_s_min=2.0)
         self.assertEqual([timing.heartbeat_for(wish) for wish in (0, 1, 5000, 60_000)], [20.0, 2.0, 5.0, 20.0])
 
-    def test_keyword_only(self):
+    def test_sections_are_keyword_only(self):
         """Sections are written with names, so that a new setting moves nothing."""
         self.assertRaises(TypeError, Listener, "web", "tcp:80")

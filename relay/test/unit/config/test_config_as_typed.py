@@ -12,7 +12,7 @@ from relay.test.support.fixtures.config import ConfigCase
 
 
 class CoercionTests(ConfigCase):
-    def test_quantities(self):
+    def test_quantities_with_units_are_parsed(self):
         for name, text, number in (
             ("drain_s", "2m", 120), ("drain_s", "1h 30min", 5400), ("drain_s", "250ms", 0.25), ("ttl_ms", "1.1s", 1100),
             ("frame_bytes_max", "1MB", 2**20), ("bytes_per_s_max", "64 KiB", 65_536), ("channels_max", "1e3", 1000),
@@ -43,7 +43,7 @@ class CoercionTests(ConfigCase):
     def test_flags_take_units(self):
         self.assertEqual(FiniteRange(0).convert("2m", click.Option(["--timeout", "timeout_s"]), None), 120)
 
-    def test_addresses(self):
+    def test_address_shorthands_are_expanded(self):
         for settings, address in (
             ({"address": 8080}, "tcp:8080"), ({"address": "[::1]:80"}, r"tcp6:80:interface=\:\:1"),
             ({"address": "tcp:localhost:80"}, "tcp:80:interface=127.0.0.1"), ({"address": "unix:80"}, "unix:80"),
@@ -91,7 +91,7 @@ class WarningTests(ConfigCase):
         self.assertEqual(errors, [])
         return [each for each in notes if "in use" not in each]
 
-    def test_likely_mistakes(self):
+    def test_likely_errors_produce_notes(self):
         for text, expected in (
             ("# nothing\n", "the file has no settings"),
             ("channels:\n- pattern: a\n  history:\n", "line 3: channels[0].history has no value"),

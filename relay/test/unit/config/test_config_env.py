@@ -15,12 +15,12 @@ from relay.test.support.fixtures.config import PROPERTY, ConfigCase
 class EnvironmentTests(ConfigCase):
     """``RELAY_…`` variables."""
 
-    def test_over_the_file(self):
+    def test_variable_overrides_file(self):
         """A variable counts before the file; what it does not name stays."""
         loaded = self.load("limits: {frame_bytes_max: 2048, channels_max: 5}", RELAY_LIMITS__FRAME_BYTES_MAX="4096")
         self.assertEqual(loaded.limits, Limits(frame_bytes_max=4096, channels_max=5))
 
-    def test_without_a_file(self):
+    def test_variables_work_without_file(self):
         """Variables alone are enough."""
         self.assertEqual(config_load.load(None, {"RELAY_TIMING__DRAIN_S": "2.5"}), Config(timing=Timing(drain_s=2.5)))
 
@@ -51,7 +51,7 @@ class EnvironmentTests(ConfigCase):
         loaded = self.load(text, RELAY_LISTENERS__0__TLS="null", RELAY_CHANNELS__0__SLOW="null")
         self.assertEqual((loaded.listeners[0].tls, loaded.channels[0].slow), (None, None))
 
-    def test_entries_of_lists(self):
+    def test_numbers_address_list_entries(self):
         """Numbers name entries of lists; the one after the last is added."""
         loaded = self.load(
             "listeners: [{address: a}]",
@@ -68,12 +68,12 @@ class EnvironmentTests(ConfigCase):
             ),
         )
 
-    def test_many_entries(self):
+    def test_list_entries_are_ordered_numerically(self):
         """Entries are added in the order of their numbers, not of their letters."""
         loaded = config_load.load(None, {f"RELAY_ADDRESSES__{number}": f"a{number}" for number in (10, 9, *range(9))})
         self.assertEqual(loaded.addresses, tuple(f"a{number}" for number in range(11)))
 
-    def test_over_defaults(self):
+    def test_variable_overrides_default(self):
         """Where the file does not say, the default is what is changed."""
         loaded = config_load.load(
             None, {"RELAY_AUTH__ANONYMOUS__PERMISSIONS__PUBLISH": "[a]", "RELAY_LISTENERS__1__NAME": "x"}
@@ -96,12 +96,12 @@ class EnvironmentTests(ConfigCase):
         ):
             self.assertEqual(self.load(text, **environ).auth.static[0].password_scrypt, "new")
 
-    def test_foreign_variables(self):
+    def test_foreign_variables_are_ignored(self):
         """Variables of others that begin alike are left alone."""
         environ = {"RELAY_PORT": "tcp://10.0.0.1:80", "RELAY_URL": "x", "RELAY_TEST_JOBS": "3", "RELAYX__Y": "1"}
         self.assertEqual(config_load.load(None, environ), Config())
 
-    def test_unknown_name(self):
+    def test_unknown_variable_suggests_nearest(self):
         """A variable that leads nowhere is refused, with the nearest right name."""
         self.assertEqual(
             self.variable(RELAY_LIMITS__FRAME_BYTE_MAX="5"),
@@ -113,7 +113,7 @@ class EnvironmentTests(ConfigCase):
             "RELAY_LIMTS__X: limts: there is no such setting; did you mean limits?",
         )
 
-    def test_wrong_value(self):
+    def test_wrong_value_names_its_variable(self):
         """A wrong value is told with the variable that has it, not with the file."""
         self.assertEqual(
             self.sentence("limits: {channels_max: 3}", RELAY_LIMITS__CHANNELS_MAX="none"),
@@ -123,7 +123,7 @@ class EnvironmentTests(ConfigCase):
             self.variable(RELAY_LISTENERS__2__NAME="x"), "RELAY_LISTENERS__2__NAME: listeners[2]: address is missing"
         )
 
-    def test_wrong_place(self):
+    def test_path_into_scalar_or_past_list_is_rejected(self):
         """A variable cannot go into what has nothing inside, or past the end of a list."""
         self.assertEqual(
             self.variable(RELAY_DATA__X="5"),

@@ -106,7 +106,7 @@ class Imports(CommandCase):
             self.assertIn(f"# {key}: ", remarks)
         self.assertNotIn("hidden", remarks)
 
-    def test_cable_logins(self) -> None:
+    def test_cable_logins_are_no_weaker_than_original(self) -> None:
         """Anonymous clients are accepted only where Cable checked no user; an unsupported method admits nobody."""
         for method, issuers in (("pass", 0), ("jwt", 1), ("static", 0), ("remote", 0)):
             anybody = method in ("pass", "static")
@@ -189,7 +189,7 @@ class Imports(CommandCase):
         (listener,) = self.imported("due", "etc.toml", text)[0].listeners
         self.assertEqual((listener.address, listener.protocols), ("tcp:3553", ("due", "websocket")))
 
-    def test_cable_cluster(self) -> None:
+    def test_cable_cluster_becomes_mesh(self) -> None:
         """Several nodes become a mesh."""
         text = CABLE.replace("clusterSize: 1", "clusterSize: 3").replace("enabled: true, db", "enabled: false, db")
         self.assertIsNotNone(self.imported("cable", "config.yaml", text)[0].mesh)
@@ -217,7 +217,7 @@ class Imports(CommandCase):
             self.assertIn(f"# {key}: ", remarks)
         self.assertNotIn("hidden", remarks)
 
-    def test_majula_signaling(self) -> None:
+    def test_majula_signaling_gets_both_ports(self) -> None:
         """The file of its signaling server gives both ports."""
         found, remarks = self.imported("majula", "signaling.yaml", SIGNALING)
         web, datagrams = found.listeners

@@ -45,11 +45,11 @@ class FileTests(ConfigCase):
         self.assertEqual(self.load("# nothing\n---\n"), Config())
         self.assertEqual(config_load.load(None, {}), Config())
 
-    def test_empty_section(self):
+    def test_empty_section_has_defaults(self):
         """A section of which only the name is there is at its defaults."""
         self.assertEqual(self.load("limits:\nauth:\n  anonymous:\n"), Config())
 
-    def test_byte_order_mark(self):
+    def test_byte_order_mark_is_ignored(self):
         """Editors that begin a file with a byte order mark do no harm."""
         self.assertEqual(self.load(b"\xef\xbb\xbfdata: x\n").data, "x")
 
@@ -72,11 +72,11 @@ class FileTests(ConfigCase):
             self.sentence("", "relay.conf"), "FILE: a name that ends in .yaml, .yml, .json, .toml, .xml is expected"
         )
 
-    def test_too_large(self):
+    def test_oversized_file_is_rejected(self):
         """A file of more than 4 MiB is not read on."""
         self.assertEqual(self.sentence("#" * (4 * 1024 * 1024 + 1)), "FILE: the file has more than 4194304 bytes")
 
-    def test_broken_syntax(self):
+    def test_syntax_error_names_its_line(self):
         """What is not the format is said with its line."""
         self.assertEqual(
             self.sentence("a: 1\nb: [\n"),
@@ -101,13 +101,13 @@ class FileTests(ConfigCase):
         )
         self.assertIn("Cannot overwrite a value", self.sentence("data = 'a'\ndata = 'b'\n", "a.toml"))
 
-    def test_yaml_merge(self):
+    def test_yaml_merge_is_not_a_duplicate_key(self):
         """YAML's merge of one section into another is no name given twice."""
         loaded = self.load("slow: &slow {policy: latest, stalled_s_max: 3}\nlisteners:\n- address: unix:a\n"
                            "  slow: {<<: *slow, policy: disconnect}\n")  # fmt: skip
         self.assertEqual(loaded.listeners[0].slow, Slow(policy="disconnect", stalled_s_max=3))
 
-    def test_values_python_has_none_for(self):
+    def test_unrepresentable_values_give_clear_errors(self):
         """Dates that do not exist, endless numbers and endless nesting are sentences, too."""
         self.assertEqual(self.sentence("data: 2020-99-99"), "FILE: month must be in 1..12")
         self.assertIn("FILE: Exceeds the limit", self.sentence(f"data: {'9' * 5000}"))
@@ -129,7 +129,7 @@ class FileTests(ConfigCase):
 class SentenceTests(ConfigCase):
     """Each class of mistake has its sentence: file and line, path, what was expected, the nearest right name."""
 
-    def test_unknown_name(self):
+    def test_unknown_name_suggests_nearest(self):
         """A name that is no setting is told with the nearest that is."""
         self.assertEqual(
             self.sentence("data: x\nlimits:\n  frame_byte_max: 3\n"),
@@ -148,7 +148,7 @@ class SentenceTests(ConfigCase):
             "FILE:1: slow.xyzzy: there is no such setting; the valid names are policy, queue_bytes_max, stalled_s_max",
         )
 
-    def test_wrong_kind(self):
+    def test_wrong_type_names_expected_type(self):
         """A value of another kind is told with what was expected."""
         for text, expected in (
             ("limits: {frame_bytes_max: x}", "limits.frame_bytes_max: expected a whole number of at least 1024 and at "
@@ -171,12 +171,12 @@ class SentenceTests(ConfigCase):
         ):  # fmt: skip
             self.assertEqual(self.sentence(text), f"FILE:1: {expected}")
 
-    def test_not_a_section(self):
+    def test_top_level_must_be_a_mapping(self):
         """A file that is no section of settings at all says so."""
         self.assertEqual(self.sentence("[1, 2]"), "FILE: expected a section of settings, got [1, 2]")
         self.assertEqual(self.sentence("relay"), 'FILE: expected a section of settings, got "relay"')
 
-    def test_out_of_bounds(self):
+    def test_out_of_range_number_names_bounds(self):
         """A number outside its bounds is told with them."""
         self.assertEqual(
             self.sentence("limits:\n  frame_bytes_max: 5"),
@@ -200,7 +200,7 @@ class SentenceTests(ConfigCase):
         )
         self.assertIn("expected text of 1 to 255 characters", self.sentence(f"channels: [{{pattern: {'x' * 256}}}]"))
 
-    def test_wrong_choice(self):
+    def test_wrong_choice_suggests_nearest(self):
         """A value that is none of those allowed is told with the nearest of them."""
         self.assertEqual(
             self.sentence("listeners:\n- address: a\n  protocols:\n  - relay\n  - websockets\n"),
@@ -270,7 +270,7 @@ class SecretTests(ConfigCase):
         self.assertEqual(self.secret(f"{{file: {path}}}"), "from a file")
         self.assertEqual(self.secret("{env: KEY}", KEY="from a variable"), "from a variable")
 
-    def test_not_to_be_had(self):
+    def test_missing_secret_names_its_path(self):
         """A secret that is not there is one sentence with its path."""
         empty = self.file("\n", "key")
         for text, expected in (
@@ -282,7 +282,7 @@ class SecretTests(ConfigCase):
         ):
             self.assertEqual(self.sentence(self.config(text)), f"FILE: auth.jwt[0].secret: {expected}")
 
-    def test_not_printed(self):
+    def test_printed_configuration_omits_secrets(self):
         """Printing a configuration does not print its secrets."""
         self.assertNotIn("hunter2", repr(self.load(self.config("hunter2"))))
 
@@ -394,7 +394,7 @@ class DifferenceTests(ConfigCase):
             (["listeners.a (removed)", "listeners.unix:b.tls.key", "listeners.c (added)"], []),
         )
 
-    def test_new_address(self):
+    def test_new_address_replaces_listener_without_restart(self):
         """A listener with another address is replaced; that needs no restart."""
         old = Config(listeners=(Listener(name="a", address="unix:a"),))
         new = Config(listeners=(Listener(name="a", address="unix:b", websocket=WebSocket(path="/x")),))

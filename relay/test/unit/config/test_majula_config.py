@@ -38,7 +38,7 @@ class CheckTests(SynchronousTestCase):
     def paths(self, **sections):
         return [each.partition(": ")[0] for each in check_majula(msgspec.convert(sections, Config))]
 
-    def test_signaling(self):
+    def test_invalid_signaling_settings_are_reported(self):
         self.assertEqual(
             self.paths(majula={"signaling": {"url": "http://s", "listen": "host:0", "peers": ["relay"]}}),
             ["majula.signaling.url", "majula.signaling.listen", "majula.signaling.peers", "majula.signaling"],
@@ -48,7 +48,7 @@ class CheckTests(SynchronousTestCase):
         pools = [{"name": "p", "backends": [{"address": "majula://n1/127.0.0.1:80"}]}]
         self.assertEqual(self.paths(proxy={"pools": pools}), ["proxy.pools[0].backends"])
 
-    def test_backend_address(self):
+    def test_backend_address_is_validated(self):
         for address in ("majula://n1/[::1]:80", "majula://a/b/host:80", "majula:80"):
             self.assertEqual(of_address(address), "")
         for address in ("majula://n1", "majula:///host:80", "majula://n1/host", "majula://n\n/host:80"):

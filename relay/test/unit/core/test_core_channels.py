@@ -32,7 +32,7 @@ class Publishing(SynchronousTestCase):
     hub = Core().hub
 
     @given(st.dictionaries(st.sampled_from([each for each in kinds.FIELDS if each != kinds.METADATA]), st.just("x")))
-    def test_forwarded_fields(self, fields: Fields):
+    def test_only_allowed_fields_are_forwarded(self, fields: Fields):
         """Of a client's fields exactly those go on that the protocol lets through; None when none do."""
         for which in (FORWARDED, FORWARDED_IN_REPLIES):
             plain = {number: value for number, value in fields.items() if number in which}
@@ -64,7 +64,7 @@ class Publishing(SynchronousTestCase):
         self.assertEqual(event.get(kinds.FROM_USER), "ann")
         self.assertEqual(set(event.fields or ()), {kinds.FROM_USER, kinds.FROM_SESSION, kinds.PRIORITY})
 
-    def test_an_audience(self):
+    def test_audience_selects_subscribers(self):
         """A dialect may choose among the subscribers; the choice leaves the node in no form."""
         core = Core(Config(channels=(ChannelRule(pattern="kept", history=ChannelHistory()),)))
         ann, *others = (core.guest(user) for user in ("ann", "bob", "eve"))
@@ -78,7 +78,7 @@ class Publishing(SynchronousTestCase):
             self.assertEqual(found, [[], [2]])
             ann.take()
 
-    def test_no_echo(self):
+    def test_no_echo_skips_publisher(self):
         """With the flag, or by the channel's rule, a publisher does not get its own publication."""
         core = Core(Config(channels=(ChannelRule(pattern="quiet.*", echo=False),)))
         ann = core.guest("ann")
@@ -90,7 +90,7 @@ class Publishing(SynchronousTestCase):
         ann.send(kinds.PUBLISH, "a", b"")
         self.assertEqual(len(ann.take(kinds.EVENT)), 1)
 
-    def test_realms_are_closed(self):
+    def test_channels_are_separate_per_realm(self):
         """The same name in another realm is another channel; users and presence do not cross either."""
         core = Core()
         ann, bob = core.guest("ann", realm="one"), core.guest("bob", realm="two")
@@ -103,7 +103,7 @@ class Publishing(SynchronousTestCase):
         bob.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL})
         self.assertEqual(sorted(core.hub.realms), ["one"])
 
-    def test_refused_with_an_answer(self):
+    def test_rejection_always_sends_error(self):
         """Denied is an error, never silence, also without a seq; a bad name says so."""
         core = Core(permit=Permit(publish=("mine.{user}.**",), subscribe=("open.*",)))
         ann = core.guest("ann")
@@ -156,7 +156,7 @@ class Publishing(SynchronousTestCase):
         st.sampled_from(["a", "b", "a.b", "a.c", "b.b", "a.b.c"]),
     )
     @settings(max_examples=80, deadline=None)
-    def test_same_receivers_as_the_plain_twin(self, subscriptions, name):
+    def test_receivers_match_reference(self, subscriptions, name):
         """The members found by table and trie are those that a walk over all subscriptions finds."""
         core = Core()
         guests = [core.guest(f"u{number}") for number in range(3)]
@@ -172,7 +172,7 @@ class Publishing(SynchronousTestCase):
 class Limiting(SynchronousTestCase):
     """Every table has a bound that can be reached."""
 
-    def test_subscriptions_channels_members(self):
+    def test_subscriptions_channels_and_members_are_limited(self):
         """At each limit the next one is refused, and what there was goes on."""
         core = Core(Config(limits=Limits(subscriptions_max=2, channels_max=3, channel_members_max=1)))
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -185,7 +185,7 @@ class Limiting(SynchronousTestCase):
         ann.send(kinds.UNSUBSCRIBE, "b")
         self.assertEqual(bob.answer(bob.send(kinds.SUBSCRIBE, "d")).kind, kinds.REPLY)
 
-    def test_options_together(self):
+    def test_subscription_options_are_limited_per_session(self):
         """What subscriptions say of themselves is bounded for a session, not only one by one."""
         core = Core(Config(limits=Limits(subscription_bytes_max=4000)))
         ann = core.guest("ann")
@@ -221,7 +221,7 @@ class Limiting(SynchronousTestCase):
         self.assertEqual(ann.answer(ann.send(kinds.SUBSCRIBE, "c.*")).kind, kinds.REPLY)
         self.assertEqual(error_of(ann, ann.send(kinds.SUBSCRIBE, "a.*")), 41)
 
-    def test_nothing_is_left_behind(self):
+    def test_empty_channel_is_deleted(self):
         """When the last member is gone, so is the channel, also one of a pattern."""
         core = Core()
         ann = core.guest("ann")
@@ -237,7 +237,7 @@ class Limiting(SynchronousTestCase):
 class Presence(SynchronousTestCase):
     """Who is in a channel."""
 
-    def test_members_joined_left(self):
+    def test_watcher_sees_members_joins_and_leaves(self):
         """A watcher sees who is there, who joins, and who leaves; with role and info."""
         core = Core()
         ann, bob = core.guest("ann", device="phone"), core.guest("bob")
@@ -257,7 +257,7 @@ class Presence(SynchronousTestCase):
         answer = read(bob.answer(bob.send(kinds.PRESENCE, "room")), Members)
         self.assertEqual([each.user for each in answer.members], ["ann", "bob"])
 
-    def test_through_a_pattern(self):
+    def test_presence_works_through_pattern(self):
         """A watcher of a pattern is told of the channels that match it; of the first member, that there is one now."""
         core = Core()
         ann, bob = core.guest("ann"), core.guest("bob")

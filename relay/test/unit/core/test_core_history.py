@@ -31,7 +31,7 @@ class InMemory(SynchronousTestCase):
         """It has what the interface promises."""
         verifyObject(IHistory, FakeHistory(lambda: 0))
 
-    def test_offset_and_epoch(self):
+    def test_events_carry_consecutive_offsets_and_epoch(self):
         """Events and the publisher's answers carry offsets without gap and the channel's epoch."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -46,7 +46,7 @@ class InMemory(SynchronousTestCase):
         self.assertEqual({each.get(kinds.ROLE) for each in events}, {"r"})
         self.assertEqual(ann.answer(ann.send(kinds.PUBLISH, "mem.2")).get(kinds.OFFSET), 1)
 
-    def test_without_history(self):
+    def test_channel_without_history_has_no_offsets(self):
         """Channels without a rule for it carry neither."""
         core = core_of()
         ann = core.guest("ann")
@@ -54,7 +54,7 @@ class InMemory(SynchronousTestCase):
         self.assertEqual(ann.answer(ann.send(kinds.PUBLISH, "plain")).fields, {kinds.REACHED: 1})
         self.assertIsNone(ann.take(kinds.EVENT)[0].get(kinds.OFFSET))
 
-    def test_idempotency_key(self):
+    def test_repeated_key_is_not_delivered_again(self):
         """Within the window a repeat is answered with the first one's offset and not delivered; later it is new."""
         core = core_of(idempotency_window_s=120.0)
         ann = core.guest("ann")
@@ -71,7 +71,7 @@ class InMemory(SynchronousTestCase):
         twice = [off.answer(off.send(kinds.PUBLISH, "mem.1", idempotency_key="k")) for _ in range(2)]
         self.assertEqual(offsets(twice), [1, 2])
 
-    def test_key_of_other_content(self):
+    def test_key_reused_for_other_content_is_rejected(self):
         """A key stands for one message: another body or codec is refused and not delivered; how the body travels, and
         what belongs to the attempt, does not count."""
         ann = core_of(idempotency_window_s=120.0).guest("ann")
@@ -89,7 +89,7 @@ class InMemory(SynchronousTestCase):
             self.assertEqual(outcome(publish(body, codec)), (errors.Conflict.code, False, "not_done"))
         self.assertEqual(offsets(ann.take(kinds.EVENT)), [1])
 
-    def test_expiry_and_retained(self):
+    def test_ttl_and_retained_flag_reach_store(self):
         """``ttl_ms``, the rule's default, and the flag ``retained`` reach the store."""
         rule = ChannelRule(pattern="**", history=ChannelHistory(ttl_s=9.0, messages_max=5, bytes_max=6, age_s_max=7.0))
         core = Core(Config(channels=(rule,)))
@@ -105,7 +105,7 @@ class InMemory(SynchronousTestCase):
         kept = stored[0].retention
         self.assertEqual((kept.messages_max, kept.bytes_max, kept.age_ms_max), (5, 6, 7000))
 
-    def test_no_store(self):
+    def test_missing_store_gives_temporary_error(self):
         """A node without a store for a channel refuses it, temporarily."""
         core = core_of()
         core.histories._stores["memory"] = None
@@ -220,7 +220,7 @@ class OnDisk(SynchronousTestCase):
         core.store()
         self.assertEqual(ann.answer(seq).get(kinds.OFFSET), 1)
 
-    def test_waiting_bytes(self):
+    def test_bytes_waiting_for_store_are_limited(self):
         """More than ``waiting_bytes_max`` under way is refused as full; there is room again when the store is done."""
         core = core_of(waiting_bytes_max=2000)
         ann = core.guest("ann")
@@ -232,7 +232,7 @@ class OnDisk(SynchronousTestCase):
         core.store()
         self.assertEqual(ann.answer(seq).get(kinds.OFFSET), 3)
 
-    def test_order_of_one_session(self):
+    def test_sessions_messages_keep_their_order(self):
         """What others can see of a session they see in the order in which it sent it; the peer is read no further."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -276,7 +276,7 @@ class OnDisk(SynchronousTestCase):
         core.store()
         self.assertEqual([ann.answer(each).kind for each in seqs[:2]], [kinds.REPLY, kinds.REPLY])
 
-    def test_under_way_is_bounded(self):
+    def test_in_flight_limit_pauses_peer(self):
         """At ``under_way_max`` the peer is read no further; half of them done, it is again."""
         core = core_of(under_way_max=4)
         ann = core.guest("ann")
@@ -306,7 +306,7 @@ class OnDisk(SynchronousTestCase):
         self.assertEqual(back.peer.pauses, set())
         self.assertEqual(back.answer(push).kind, kinds.REPLY)
 
-    def test_goodbye_goes_behind(self):
+    def test_goodbye_waits_for_earlier_publications(self):
         """Who says goodbye leaves when what it sent before is done, also when its connection goes first."""
         for vanishes in (False, True):
             core = core_of()
@@ -323,7 +323,7 @@ class OnDisk(SynchronousTestCase):
             self.assertEqual(len(core.hub.sessions), 1)
         self.assertFalse(Goodbye(kinds.NORMAL).reconnect)
 
-    def test_session_ends_meanwhile(self):
+    def test_ended_sessions_publication_is_delivered(self):
         """The publication of a session that has ended is delivered; what waited behind it is not carried out."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -337,7 +337,7 @@ class OnDisk(SynchronousTestCase):
         self.assertEqual(said(bob), [("event", "x")])
         self.assertEqual(core.router.behind.lines, {})
 
-    def test_realm_goes_and_comes(self):
+    def test_stored_event_reaches_recreated_realm(self):
         """An event that was stored while its realm was away reaches the realm's new members."""
         core = core_of()
         ann = core.guest("ann", realm="r")
@@ -349,7 +349,7 @@ class OnDisk(SynchronousTestCase):
         core.store()
         self.assertEqual(said(bob), [("event", "x")])
 
-    def test_behind_a_hook(self):
+    def test_hooks_preserve_session_order(self):
         """Hooks that suspend, or send a publication elsewhere, keep the order of the session."""
         waits: list[Deferred[Message]] = []
 
@@ -374,7 +374,7 @@ class OnDisk(SynchronousTestCase):
         self.assertEqual(said(bob), [("event", "waited"), ("event", "3")])
         self.assertEqual((core.router.behind.lines, core.router.held, ann.peer.pauses), ({}, {}, set()))
 
-    def test_repeat_under_way(self):
+    def test_key_repeated_in_flight_is_stored_once(self):
         """A key whose first publication is still on its way to the disk is not stored twice."""
         core = core_of()
         ann = core.guest("ann")
@@ -386,7 +386,7 @@ class OnDisk(SynchronousTestCase):
         self.assertEqual([ann.answer(each).get(kinds.OFFSET) for each in seqs], [1, 1])
         self.assertEqual(len(ann.take(kinds.EVENT)), 1)
 
-    def test_from_the_node(self):
+    def test_node_code_gets_count_or_error(self):
         """Code in the node gets the sessions reached at once, or when the store is done; or its error."""
         core = core_of()
         self.assertEqual(core.node.publish("default", Message(kinds.PUBLISH, "mem.1")), 0)
@@ -405,7 +405,7 @@ class OnDisk(SynchronousTestCase):
         core.store()
         self.failureResultOf(failed, errors.Full)
 
-    def test_our_mistake_costs_one_publication(self):
+    def test_delivery_bug_loses_only_one_publication(self):
         """When one delivery fails, those behind it in the batch go on."""
         core = core_of()
         ann = core.guest("ann")

@@ -40,7 +40,7 @@ class Choosing(SynchronousTestCase):
         ann.vanish()
         self.assertEqual(realm.selective, 0)
 
-    def test_the_whole_rate(self):
+    def test_max_rate_is_fully_used(self):
         """Of twenty events a second ten arrive when ten are wished, newest or not, and of ten each; also when they
         come a little early and late."""
         for rate in (10.0, 20.0):
@@ -55,7 +55,7 @@ class Choosing(SynchronousTestCase):
                 came = len(ann.take(kinds.EVENT))
                 self.assertTrue(95 <= came <= 102, (rate, latest, came))
 
-    def test_max_rate(self):
+    def test_max_rate_drops_excess_events(self):
         """At most so many a second; the others are left out."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -65,7 +65,7 @@ class Choosing(SynchronousTestCase):
             core.clock.advance(0.25)
         self.assertEqual(len(ann.take()), 6)
 
-    def test_tiny_rate(self):
+    def test_tiny_rate_lets_one_event_through(self):
         """The smallest rate that there is lets one event through, and others who publish notice nothing of it."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -120,7 +120,7 @@ class Choosing(SynchronousTestCase):
         self.assertEqual([(each.name, each.body[0]) for each in ann.take()], [("a", 2), ("b", 2), ("c", 2)])
         self.assertEqual(session.waiting_bytes, 0)
 
-    def test_options_replaced(self):
+    def test_resubscribing_replaces_options(self):
         """Subscribing again with other options takes them; what waited under the old ones does not come."""
         core = core_of()
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -191,7 +191,7 @@ class Reading(SynchronousTestCase):
         page, end = self.ask(core, ann, "mem.2")
         self.assertEqual((page, end), ([], HistoryEnd("-i1", 1, 0)))
 
-    def test_who_may(self):
+    def test_history_needs_subscribe_permission(self):
         """Whoever may subscribe; not where there is none, not the server's own names, not without a seq."""
         core = Core(core_of().config, Permit(subscribe=("mem.1",)))
         ann = core.guest("ann")
@@ -203,7 +203,7 @@ class Reading(SynchronousTestCase):
         anybody = core_of().guest()
         self.assertEqual(outcome(anybody.answer(anybody.send(kinds.HISTORY, "plain")))[0], 12)
 
-    def test_requests_at_once(self):
+    def test_concurrent_reads_are_limited_per_session(self):
         """A session has at most ``reads_per_session_max`` under way."""
         core = core_of(reads_per_session_max=2)
         ann = core.guest("ann")
@@ -217,7 +217,7 @@ class Reading(SynchronousTestCase):
         settle(core)
         self.assertEqual(core.durable.waiting, [])
 
-    def test_behind_own_publications(self):
+    def test_read_sees_own_publications(self):
         """Who publishes and reads reads what it published."""
         core = core_of()
         ann = core.guest("ann")

@@ -112,7 +112,7 @@ class Counting(SynchronousTestCase):
         self.assertEqual([m.body for m in other.take(kinds.EVENT) if m.body != b"loose"], up)
         self.assertEqual([m.body for m in device.arrived if m.kind == kinds.EVENT], down)
 
-    def test_by_the_flag(self):
+    def test_only_unreliable_unacknowledged_frames_go_out_of_band(self):
         """Only what is unreliable and wants no answer goes loosely; latest has a key of name and conflation key."""
         core = Core()
         guest = LossyGuest(core)
@@ -133,7 +133,7 @@ class Counting(SynchronousTestCase):
         session = guest.connection.session
         self.assertEqual((session.sent, len(session.unacked)), (2, 2))
 
-    def test_too_large_to_be_carried_apart(self):
+    def test_oversized_unreliable_frame_is_counted(self):
         """It counts like any other, so that its place can be told as a gap."""
         core = Core()
         guest = LossyGuest(core)
@@ -162,7 +162,7 @@ class Counting(SynchronousTestCase):
             self.assertEqual(bob.answer(seq).get(kinds.REACHED), reached)
         self.assertEqual([m.body for m, _ in able.loose + unable.loose], [wrapped, b"x" * 100])
 
-    def test_before_the_welcome(self):
+    def test_unreliable_frames_before_welcome_are_dropped(self):
         """What may be lost is lost before there is a session."""
         core = Core()
         guest = LossyGuest(core)
@@ -170,7 +170,7 @@ class Counting(SynchronousTestCase):
         welcome = guest.hello(user="ann", features=["resume"])
         self.assertEqual((welcome.received, guest.connection.session.received), (0, 0))
 
-    def test_rates_count_them(self):
+    def test_unreliable_frames_count_against_rate_limits(self):
         """They are no way around the limits."""
         core = Core(Config(limits=Limits(frames_per_s_max=10)))
         guest = LossyGuest(core)
@@ -184,7 +184,7 @@ class Counting(SynchronousTestCase):
 class Clients(SynchronousTestCase):
     """The client's books."""
 
-    def test_not_in_the_ledger(self):
+    def test_out_of_band_frames_skip_resume_buffer(self):
         """Over such a transport what it carries apart is neither kept nor counted; over another it is."""
         for url, flags, kept in (
             ("udp://h:1", kinds.UNRELIABLE, 0),
@@ -201,7 +201,7 @@ class Clients(SynchronousTestCase):
             assert ledger is not None
             self.assertEqual((ledger.sent, ledger.received), (kept, kept), url)
 
-    def test_sent_again_elsewhere(self):
+    def test_counted_frame_stays_counted_when_resent(self):
         """What was counted on another transport counts when it is sent again: no flag says otherwise."""
         bench = Bench("tcp://h:1").start()
         outbound = bench.core.outbound

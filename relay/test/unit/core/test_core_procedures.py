@@ -42,7 +42,7 @@ class Pulling(SynchronousTestCase):
         self.bob.send(kinds.REGISTER, "add")
         self.bob.take()
 
-    def test_pull_and_reply(self):
+    def test_call_reaches_provider_and_reply_returns(self):
         """The provider sees who asks; the caller gets the reply under its own seq."""
         seq = self.ann.send(kinds.PULL, "add", [1, 2], ordering_key="k", metadata={"a": "b"})
         pull = asked(self.bob)
@@ -56,7 +56,7 @@ class Pulling(SynchronousTestCase):
         self.assertEqual(self.core.hub.metrics.orphans, 1)
         self.assertEqual(len(self.ann.take()), 1)
 
-    def test_progressive_replies(self):
+    def test_progressive_replies_arrive_in_order(self):
         """Replies with ``more`` come in order; the one without ends it."""
         seq = self.ann.send(kinds.PULL, "add")
         pull = asked(self.bob)
@@ -68,7 +68,7 @@ class Pulling(SynchronousTestCase):
         self.assertEqual([(m.seq, m.body, m.flags) for m in got],
                          [(seq, b"%d" % n, kinds.MORE if n < 3 else 0) for n in range(4)])  # fmt: skip
 
-    def test_error_of_the_provider(self):
+    def test_provider_error_keeps_code_and_data(self):
         """A provider's error keeps its code, outcome and data; one without a code is the application's."""
         seq = self.ann.send(kinds.PULL, "add")
         self.bob.send(kinds.ERROR, "", {"message": "no", "data": 7}, seq=asked(self.bob).seq, error=1234,
@@ -100,7 +100,7 @@ class Pulling(SynchronousTestCase):
         self.assertEqual([code(m) for m in self.ann.take()], [34])
         self.assertEqual([(m.kind, m.seq) for m in self.bob.take()], [(kinds.CANCEL, pull.seq)])
 
-    def test_the_caller_leaves(self):
+    def test_leaving_caller_cancels_call(self):
         """Nobody waits any more: the provider is told, its late answer goes nowhere."""
         self.ann.send(kinds.PULL, "add")
         pull = asked(self.bob)
@@ -109,7 +109,7 @@ class Pulling(SynchronousTestCase):
         self.bob.send(kinds.REPLY, "", 1, seq=pull.seq)
         self.assertEqual(self.bob.take(), [])
 
-    def test_the_provider_leaves(self):
+    def test_leaving_provider_fails_call(self):
         """A pull it was sent ends with outcome unknown; one that certainly was not sent with not_done."""
         sent, unsent = self.ann.send(kinds.PULL, "add"), self.ann.send(kinds.PULL, "add")
         self.bob.peer.held = 1
@@ -119,7 +119,7 @@ class Pulling(SynchronousTestCase):
         self.assertEqual((code(second), second.get(kinds.OUTCOME)), (31, "not_done"))
         self.assertEqual(code(self.ann.answer(self.ann.send(kinds.PULL, "add"))), 31)
 
-    def test_a_provider_that_is_away(self):
+    def test_connected_session_is_preferred_to_disconnected(self):
         """A user's session that is there is asked before a newer one that is away; what was asked of one that is away
         and does not come back was certainly not done."""
         away = self.core.guest("eve", features=["resume"])
@@ -252,7 +252,7 @@ class Registering(SynchronousTestCase):
         ann.send(kinds.REGISTER, "a")
         self.assertEqual(code(ann.answer(ann.send(kinds.REGISTER, "b"))), 41)
 
-    def test_limit_of_patterns(self):
+    def test_pattern_registrations_are_limited(self):
         """At ``patterns_max`` a further pattern is refused, a plain name is not; one given up makes room."""
         ann = Core(Config(limits=Limits(patterns_max=2))).guest("ann")
         for kind, name, expected in (
@@ -262,7 +262,7 @@ class Registering(SynchronousTestCase):
         ):  # fmt: skip
             self.assertEqual(code(ann.answer(ann.send(kind, name))), expected, (kind, name))
 
-    def test_patterns_and_fallback(self):
+    def test_most_specific_registration_wins(self):
         """A literal name goes before a pattern, the more literal pattern before the less, ``**`` takes the rest."""
         core = Core()
         ann = core.guest("ann")
@@ -307,7 +307,7 @@ class Local(SynchronousTestCase):
         self.core.hub.local["upper"] = self.upper
         self.ann = self.core.guest("ann")
 
-    def test_pull_and_push(self):
+    def test_handler_receives_calls_and_pushes(self):
         """A handler answers pulls and takes pushes; its errors reach the caller."""
         self.assertEqual(self.ann.answer(self.ann.send(kinds.PULL, "upper", b"hi")).body, b"HI")
         reply = self.ann.answer(self.ann.send(kinds.PUSH, "upper", b"x"))
@@ -316,7 +316,7 @@ class Local(SynchronousTestCase):
         self.assertEqual(self.upper.pushed, [b"x"])
         self.assertEqual(code(self.ann.answer(self.ann.send(kinds.REGISTER, "upper"))), 36)
 
-    def test_whole_calls(self):
+    def test_handlers_refuse_streamed_calls(self):
         """A call in parts is refused by handlers, and by procedures of relay's own, before any of it is done."""
         self.core.hub.guards["$own"] = lambda session, name: None
         self.core.hub.local["$own.upper"] = self.upper
@@ -324,7 +324,7 @@ class Local(SynchronousTestCase):
             answer = self.ann.answer(self.ann.send(kinds.PULL, name, b"hi", flags=kinds.MORE))
             self.assertEqual(code(answer), errors.Unsupported.code)
 
-    def test_cancel_and_late_answers(self):
+    def test_reply_after_cancel_is_dropped(self):
         """A cancelled handler is told; what it says later goes nowhere, and only one end counts."""
         seq = self.ann.send(kinds.PULL, "upper", b"wait")
         (answer,) = self.upper.waiting
@@ -354,7 +354,7 @@ class Local(SynchronousTestCase):
         self.ann.answer(self.ann.send(kinds.PULL, "upper", b"hi"))
         self.assertEqual(len(self.core.hub.wheel), before)
 
-    def test_filters_and_metadata(self):
+    def test_handler_gets_unfiltered_body_and_valid_metadata(self):
         """A handler gets the body unwrapped; what a client may not send is refused before it."""
         wrapped = wrap(b"hi", [kinds.GZIP])
         for kind in (kinds.PULL, kinds.PUSH):
@@ -363,7 +363,7 @@ class Local(SynchronousTestCase):
             self.assertEqual(code(self.ann.answer(self.ann.send(kind, "upper", b"x", metadata={"relay.a": ""}))), 14)
         self.assertEqual(self.upper.pushed, [b"hi"])
 
-    def test_unknown_names(self):
+    def test_fallback_handler_gets_unknown_names(self):
         """With a handler for unknown names, nothing is unknown."""
         self.core.hub.local_unknown = self.upper
         self.assertEqual(self.ann.answer(self.ann.send(kinds.PULL, "anything", b"x")).body, b"X")
@@ -420,7 +420,7 @@ class Pushing(SynchronousTestCase):
         one.send(kinds.PUSH, "n", b"", user="ann", flags=kinds.NO_ECHO)
         self.assertEqual((len(one.take(kinds.PUSH)), len(two.take(kinds.PUSH))), (0, 1))
 
-    def test_unknown_kinds(self):
+    def test_unknown_kind_is_unsupported(self):
         """A reserved or unknown kind with a seq is answered as unsupported; without one it is ignored."""
         core = Core()
         ann = core.guest("ann")
@@ -467,7 +467,7 @@ class NodeAsks(SynchronousTestCase):
         with self.assertRaises(errors.NoReceiver):
             self.core.node.pull_session(self.session, Message(kinds.PULL, "q"), None)
 
-    def test_push_publish_bind(self):
+    def test_node_can_push_publish_and_bind(self):
         """Each does what a client's frame would."""
         self.ann.send(kinds.SUBSCRIBE, "c")
         self.ann.take()
@@ -512,7 +512,7 @@ class NodeAsks(SynchronousTestCase):
 class Deciding(SynchronousTestCase):
     """Procedures that decide about others get their tickets, and let in whom they like (``auth.procedures``)."""
 
-    def test_who_provides_them(self):
+    def test_deciding_procedures_need_explicit_permission(self):
         """Not every client that may register everything, nor by a pattern."""
         procedures = Procedures(authenticator="com.example.authenticate", authorizer="com.example.authorize")
         core = Core(Config(auth=Auth(procedures=procedures)))
@@ -527,7 +527,7 @@ class Deciding(SynchronousTestCase):
         named = core.guest("backend")
         self.assertIsNone(code(named.answer(named.send(kinds.REGISTER, "com.example.authenticate"))))
 
-    def test_what_is_asked(self):
+    def test_authorizer_is_asked_about_actual_action(self):
         """The authorizer is asked about what a request really does, whatever name and number it has."""
         procedures = Procedures(authorizer="com.example.authorize", authorized_roles=("user",))
         core = Core(Config(auth=Auth(procedures=procedures)))

@@ -38,7 +38,7 @@ class Recovering(SynchronousTestCase):
             publish(core, name, 2, 10)
             self.assertEqual(offsets(ann.take()), [11, 12])
 
-    def test_nothing_missed(self):
+    def test_position_at_end_recovers_without_events(self):
         """A position at the end is recovered without an event."""
         for name in self.channels:
             core = core_of()
@@ -46,7 +46,7 @@ class Recovering(SynchronousTestCase):
             reply, events = subscribe(core, core.guest(), name, since={"offset": 3, "epoch": "e1"})
             self.assertEqual((reply, events), (Subscribed(True, 3, "e1"), []))
 
-    def test_not_to_be_had(self):
+    def test_unrecoverable_position_is_reported(self):
         """Trimmed, another epoch, a position that never was, too many: ``recovered`` is false, nothing is sent."""
         for name in self.channels:
             for since in ((2, "e1"), (5, "e9"), (11, "e1"), (4, "e1")):
@@ -59,7 +59,7 @@ class Recovering(SynchronousTestCase):
                 publish(core, name, 1)
                 self.assertEqual(offsets(ann.take()), [11])
 
-    def test_before_the_first(self):
+    def test_empty_channel_recovers_first_publications(self):
         """Who subscribed to a channel without publications misses none of its first; not when they may be lost."""
         for name in self.channels:
             core = core_of()
@@ -101,7 +101,7 @@ class Recovering(SynchronousTestCase):
             reply, events = subscribe(core, core.guest(), name.replace("1", "2"), last=3)
             self.assertEqual((reply.recovered, reply.offset, events), (True, 0, []))
 
-    def test_since_time(self):
+    def test_since_time_replays_later_publications(self):
         """What was accepted at or after a time; false when older ones, which may have been younger, are trimmed."""
         for name in self.channels:
             core = core_of()
@@ -123,7 +123,7 @@ class Recovering(SynchronousTestCase):
                 answer = guest.answer(guest.send(kind, name, {"since_time": int(core.hub.wall())}))
                 self.assertEqual(answer.get(kinds.ERROR_CODE), errors.BadBody.code)
 
-    def test_live_meanwhile(self):
+    def test_live_events_follow_replay(self):
         """What is published while pages are read comes behind them, each once, however much it is."""
         every: tuple[dict[str, Any], ...] = ({"live_bytes_max": 1}, {"session_live_bytes_max": 1}, {})
         for limits in every:
@@ -143,7 +143,7 @@ class Recovering(SynchronousTestCase):
             self.assertEqual(core.hub.realms["default"].selective, 0)
             self.assertEqual(ann.connection.session.waiting_bytes, 0)
 
-    def test_a_peer_that_never_reads(self):
+    def test_live_events_are_not_buffered_for_stalled_peer(self):
         """While the peer does not take its page nothing live is kept for it; it comes from the history later."""
         core = core_of(page_messages_max=2)
         publish(core, "mem.1", 6)
@@ -161,7 +161,7 @@ class Recovering(SynchronousTestCase):
         core.pass_time(1)
         self.assertEqual(offsets(ann.take(kinds.EVENT)), list(range(1, 10)))
 
-    def test_read_before_its_event(self):
+    def test_publication_in_page_is_not_repeated_live(self):
         """A publication that a page has already, but whose event is still to come from the store, comes once."""
         core = core_of()
         publish(core, "disk.1", 1)
@@ -250,7 +250,7 @@ class Recovering(SynchronousTestCase):
         self.assertEqual(len(core.durable.waiting), 1)
         settle(core)
 
-    def test_subscribing_again_or_leaving_meanwhile(self):
+    def test_resubscribe_or_unsubscribe_cancels_recovery(self):
         """The first subscribe is answered as cancelled, the second counts; unsubscribe ends it."""
         core = core_of()
         publish(core, "disk.1", 2)
@@ -268,7 +268,7 @@ class Recovering(SynchronousTestCase):
         self.assertEqual(offsets(ann.take(kinds.EVENT)), [])
         self.assertEqual((core.hub.realms["default"].selective, core.hub.realms["default"].channels), (0, {}))
 
-    def test_failing_reads(self):
+    def test_failed_read_rejects_subscription(self):
         """A store that cannot read: the subscribe is refused, and there is no subscription."""
         core = core_of()
         ann = core.guest("ann")
@@ -280,7 +280,7 @@ class Recovering(SynchronousTestCase):
         seq = ann.send(kinds.HISTORY, "mem.1")
         self.assertEqual(outcome(ann.answer(seq)), (43, True, "not_done"))
 
-    def test_trimmed_or_lost_meanwhile(self):
+    def test_trimming_during_recovery_ends_session(self):
         """A promise that cannot be kept any more ends the session, which is told to come back; nothing is left out."""
         for how in ("trim", "lose"):
             core = core_of(page_messages_max=2)
@@ -298,7 +298,7 @@ class Recovering(SynchronousTestCase):
             self.assertEqual(core.hub.sessions, {})
             settle(core)
 
-    def test_expired_meanwhile(self):
+    def test_expired_publications_are_skipped(self):
         """Expired publications are left out; what is left of ``ttl_ms`` is told."""
         core = core_of()
         publish(core, "mem.1", 1)
@@ -310,7 +310,7 @@ class Recovering(SynchronousTestCase):
         self.assertEqual((reply.recovered, offsets(events)), (True, [1, 3]))
         self.assertEqual(events[1].get(kinds.TTL_MS), 3000)
 
-    def test_own_publications(self):
+    def test_no_echo_applies_to_recovery(self):
         """A session does not get back what it asked not to be sent, by flag or by rule; others do."""
         for name, flags in (("mem.1", kinds.NO_ECHO), ("quiet.1", 0)):
             core = core_of()
@@ -335,7 +335,7 @@ class Recovering(SynchronousTestCase):
         _, events = subscribe(core, able, "mem.1", last=1)
         self.assertEqual(events[0].get(kinds.FILTERS), (kinds.GZIP,))
 
-    def test_where_there_is_none(self):
+    def test_channel_without_history_is_not_recovered(self):
         """Without history nothing is recovered and the reply says so; a pattern has no history of its own."""
         core = core_of()
         ann = core.guest("ann")

@@ -103,7 +103,7 @@ class Resuming(SynchronousTestCase):
 
     @given(STEPS)
     @settings(max_examples=120, deadline=None)
-    def test_nothing_lost_nothing_twice(self, steps):
+    def test_frames_arrive_once_in_order(self, steps):
         """However frames are lost and connections break: each side gets what the other sent, once, in order."""
         core = Core()
         other = core.guest("other")
@@ -138,7 +138,7 @@ class Resuming(SynchronousTestCase):
         replies = [m.seq for m in device.arrived if m.kind == kinds.REPLY]
         self.assertEqual(replies, [9999, *range(1, len(sent_up) + 1)])
 
-    def test_state_stays(self):
+    def test_session_state_survives_resume(self):
         """Id, subscriptions, registrations and pulls under way survive; presence shows no leaving."""
         core = Core(Config(limits=Limits(provider_grace_s=5)))
         device = Device(core, "device")
@@ -188,7 +188,7 @@ class Resuming(SynchronousTestCase):
         self.assertIsNone(device.guest.peer.closed)
         self.assertIsNone(plain.peer.closed)
 
-    def test_too_much_kept(self):
+    def test_resume_buffer_overflow_prevents_resume(self):
         """Beyond ``resume_bytes_max`` the oldest frames are let go, memory stays bounded, and resuming fails."""
         core = Core(Config(timing=Timing(resume_bytes_max=10_000)))
         device = Device(core, "device")
@@ -202,7 +202,7 @@ class Resuming(SynchronousTestCase):
             self.assertLessEqual(session.unacked_bytes, 10_000)
         self.assertFalse(device.break_and_resume(False).resumed)
 
-    def test_acknowledged_frames_are_let_go(self):
+    def test_acknowledged_frames_are_released(self):
         """What the client has reported is kept no longer; the server reports after ``resume_ack_bytes``."""
         core = Core(Config(timing=Timing(resume_ack_bytes=2000)))
         device = Device(core, "device")
@@ -219,7 +219,7 @@ class Resuming(SynchronousTestCase):
         device.read(None)
         self.assertLess(len(device.kept), 3)
 
-    def test_detached_limit(self):
+    def test_detached_sessions_are_limited(self):
         """Only so many sessions wait to be resumed; the next one ends at once."""
         core = Core(Config(limits=Limits(detached_sessions_max=1)))
         first, second = Device(core, "a"), Device(core, "b")

@@ -123,7 +123,7 @@ class Resuming(SynchronousTestCase):
 class Conversations(SynchronousTestCase):
     """Connections and hooks at their edges."""
 
-    def test_far_over_the_rate(self):
+    def test_frame_that_exceeds_rate_leaves_no_state(self):
         """The frame for which a session is closed leaves nothing behind: no provider that can never answer."""
         core = Core(Config(limits=Limits(frames_per_s_max=1, rate_delay_s_max=1.0)))
         core.guest("keeps the realm")
@@ -135,7 +135,7 @@ class Conversations(SynchronousTestCase):
         self.assertEqual(guest.peer.closed, kinds.RATE)
         self.assertEqual(realm.procedures, {})
 
-    def test_impossible_counts(self):
+    def test_impossible_frame_count_is_rejected(self):
         """A client cannot claim so many frames that their number fits no field."""
         core = Core()
         guest = core.guest("ann")
@@ -173,7 +173,7 @@ class Conversations(SynchronousTestCase):
         self.assertIsNone(error_of(guest.answer(second)))
         self.assertEqual(guest.peer.pauses, set())
 
-    def test_closed_by_a_hook(self):
+    def test_message_is_dropped_if_hook_closes_session(self):
         """A hook that closes the session of the message it looks at: the message is not carried out for the dead."""
         core = Core()
         core.guest("keeps the realm")
@@ -188,7 +188,7 @@ class Conversations(SynchronousTestCase):
         guest.send(kinds.REGISTER, "squat")
         self.assertEqual((session.ended, session.realm.procedures), (True, {}))
 
-    def test_late_while_draining(self):
+    def test_handshake_during_drain_gets_goodbye(self):
         """A connection that was still being greeted when the drain began is told."""
         core = Core()
         core.gate.drain()
@@ -196,7 +196,7 @@ class Conversations(SynchronousTestCase):
         core.pass_time(0.1)
         self.assertEqual(guest.goodbye().reason, kinds.DRAIN)
 
-    def test_resumed_behind_a_hook(self):
+    def test_resumed_session_waits_for_running_hook(self):
         """A session that is resumed while a hook of its is under way is not read from until that is over."""
         answer: Deferred[Message] = Deferred()
         core = Core(before_message=lambda session, message: answer if message.name == "slow" else message)

@@ -53,7 +53,7 @@ class Handshake(SynchronousTestCase):
         self.assertEqual((plain.secret, plain.resume_window_ms, plain.features), ("", 0, ()))
         self.assertNotEqual(plain.session, welcome.session)
 
-    def test_largest_frame_on_websocket(self):
+    def test_welcome_reports_websocket_frame_limit(self):
         """There a message has a limit of its own, and the welcome says the lower."""
         web = Listener(name="web", address="tcp:0", websocket=WebSocket(message_bytes_max=2000))
         core = Core(Config(limits=Limits(frame_bytes_max=5000), listeners=(web,)))
@@ -131,7 +131,7 @@ class Handshake(SynchronousTestCase):
         self.assertEqual(guest.goodbye().reason, kinds.INTERNAL)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_a_peer_that_leaves_meanwhile(self):
+    def test_leaving_peer_cancels_authentication(self):
         """What an authenticator has under way for a peer that is gone, or out of time, is cancelled."""
 
         def out_of_time(guest: Guest) -> None:
@@ -147,7 +147,7 @@ class Handshake(SynchronousTestCase):
             leave(guest)
             self.assertEqual((cancelled, len(core.hub.sessions)), ([waiting], 0))
 
-    def test_accept_hook(self):
+    def test_accept_hook_can_reject_peer(self):
         """A plugin may refuse a peer before its hello, also after thinking about it."""
 
         def refuse(peer: Any) -> None:
@@ -195,7 +195,7 @@ class Alive(SynchronousTestCase):
         guest.send(kinds.PONG, seq=0, received=1)
         self.assertEqual(guest.goodbye().reason, kinds.PROTOCOL)
 
-    def test_unexpected_connection_frames(self):
+    def test_second_hello_is_refused_and_unknown_kinds_ignored(self):
         """A second hello is refused; unknown kinds below 16 are ignored."""
         guest = Core().guest("ann")
         guest.send(9, seq=0)
@@ -203,7 +203,7 @@ class Alive(SynchronousTestCase):
         guest.send(kinds.HELLO, seq=0)
         self.assertEqual(guest.goodbye().reason, kinds.PROTOCOL)
 
-    def test_broken_input(self):
+    def test_unparsable_input_closes_connection(self):
         """What the dialect could not read closes the connection with the reason."""
         broken = errors.RemoteProtocolError("x")
         for error, reason in ((broken, kinds.PROTOCOL), (errors.FrameTooLarge(), kinds.TOO_LARGE)):
@@ -230,7 +230,7 @@ class Alive(SynchronousTestCase):
         guest.send(kinds.PUBLISH, "c", b"x" * 2000, seq=0)
         self.assertEqual(guest.peer.pauses, {"rate"})
 
-    def test_slow_consumer(self):
+    def test_overflow_goodbye_follows_delivery(self):
         """When the outbox overflows in the middle of a delivery, the goodbye comes after it."""
         core = Core()
         guest = core.guest("ann")
@@ -266,7 +266,7 @@ class Admission(SynchronousTestCase):
         core.gate.listeners((Listener(address="tcp:1", deny=("192.0.2.0/24",)),))
         self.assertEqual(core.gate.admit("192.0.2.9", "tcp:1"), kinds.UNAUTHORIZED)
 
-    def test_sessions_per_user(self):
+    def test_sessions_per_user_are_limited(self):
         """At the limit the next session of the user is refused."""
         core = Core(Config(limits=Limits(sessions_per_user_max=2)))
         core.guest("ann"), core.guest("ann"), core.guest("bob")
@@ -283,7 +283,7 @@ class Admission(SynchronousTestCase):
         answer = bob.answer(bob.send(kinds.PUSH, "hi", user="ann"))
         self.assertEqual((answer.get(kinds.REACHED), len(ann.take(kinds.PUSH))), (1, 1))
 
-    def test_the_same_device_again(self):
+    def test_same_device_replaces_session_or_is_refused(self):
         """The old one is replaced and told why, or the new one is refused."""
         core = Core()
         old = core.guest("ann", device="phone")
@@ -296,7 +296,7 @@ class Admission(SynchronousTestCase):
         self.assertEqual(new.goodbye().reason, kinds.UNAUTHORIZED)
         self.assertIsNone(old.peer.closed)
 
-    def test_drain_at_a_rate(self):
+    def test_drain_is_paced_by_default(self):
         """By itself a stop says goodbye to so many a second, and to all within a bound."""
         for guests, within_s in ((10, 0.1), (2000, GOODBYES_S_MAX + 0.1)):
             core = Core()
@@ -305,7 +305,7 @@ class Admission(SynchronousTestCase):
             core.pass_time(within_s)
             self.assertTrue(all(guest.peer.closed is not None for guest in there))
 
-    def test_all_at_once(self) -> None:
+    def test_zero_drain_time_closes_all_at_once(self) -> None:
         """``drain_s: 0`` spreads nothing."""
         core = Core(Config(timing=Timing(drain_s=0)))
         there = [core.guest(f"u{number}") for number in range(200)]
@@ -344,7 +344,7 @@ class Identities(SynchronousTestCase):
         permit = more.pop("permit", Permit(bind=("b*.**", "bob"), publish=("{user}",)))
         return Identity(user, more.pop("realm", "default"), permissions_for(permit, user), "test", **more)
 
-    def test_bind_by_name(self):
+    def test_bind_by_name_needs_permission(self):
         """With the permission a session takes another name, and its permissions follow; without it, not."""
         core = Core()
         core.identify = lambda hello, peer: self.identity(hello.user)
@@ -375,7 +375,7 @@ class Identities(SynchronousTestCase):
         self.assertEqual(core.sessions.revoke("default", "t2"), 1)
         self.assertEqual(guest.goodbye().reason, kinds.REVOKED)
 
-    def test_another_realm(self):
+    def test_token_cannot_change_realm(self):
         """A token of another realm does not move a session there."""
         core = Core()
         core.identify = lambda hello, peer: self.identity("x", realm=hello.token or "default")
@@ -411,7 +411,7 @@ class Identities(SynchronousTestCase):
             self.assertEqual(len(guest.take(kinds.REFRESH)), 1)
             guest.send(kinds.REFRESH, "", {"token": "new"})
 
-    def test_server_side_subscriptions(self):
+    def test_server_side_subscriptions_are_listed_in_welcome(self):
         """Channels of the token and of the rules are joined by the server, and named in the welcome."""
         core = Core(Config(channels=(ChannelRule(pattern="staff", subscribe_for=("ann",)),)))
         core.identify = lambda hello, peer: self.identity("ann", subscriptions=("news.*",))
@@ -432,7 +432,7 @@ class Identities(SynchronousTestCase):
 class Hooks(SynchronousTestCase):
     """What hooks may do to messages, and to nobody else's."""
 
-    def test_rewrite_and_refuse(self):
+    def test_hook_can_rewrite_or_reject_message(self):
         """A hook may rewrite a message or refuse it; the others notice nothing."""
 
         def before(session: Any, message: Message) -> Message:
@@ -479,7 +479,7 @@ class Hooks(SynchronousTestCase):
             self.assertEqual([m.body for m in bob.take()], [b"2"])
             self.assertEqual((ann.peer.pauses, core.router.held), (set(), {}))
 
-    def test_after_message(self):
+    def test_after_message_runs_once_per_message(self):
         """It is called once for each message that was routed, also behind a hook that took its time."""
         after: list[bytes] = []
         waiting: list[Deferred[Any]] = []
@@ -501,7 +501,7 @@ class Hooks(SynchronousTestCase):
             self.assertEqual(after, [b"1", b"slow", b"2"], hook)
             after.clear()
 
-    def test_a_session_that_ends_meanwhile(self):
+    def test_hook_result_is_ignored_after_session_ends(self):
         """Its frames are forgotten; the hook's late answer does nothing."""
         later: Deferred[Any] = Deferred()
         core = Core(before_message=lambda session, message: later)
@@ -512,7 +512,7 @@ class Hooks(SynchronousTestCase):
         later.callback(None)
         self.assertEqual(core.router.held, {})
 
-    def test_our_own_mistake(self):
+    def test_routing_bug_fails_only_its_message(self):
         """An exception in the routing costs that one message: an error to its sender, a traceback in the log."""
         core = Core()
         ann = core.guest("ann")

@@ -72,7 +72,7 @@ class Unsendable(SynchronousTestCase):
         self.assertTrue(again.hello(features=["resume"], resume={**resume, "received": received}).resumed)
         self.assertEqual([message.name for message in again.take()], ["later"])
 
-    def test_a_handlers_answer(self):
+    def test_unsendable_handler_reply_becomes_error(self):
         """The caller hears of one end, an error; the answers to its other calls are not sent twice."""
         for name, number in (("metadata", 1), ("codec", 1), ("large", 41), ("stream", 41)):
             core = core_with_handlers()
@@ -86,7 +86,7 @@ class Unsendable(SynchronousTestCase):
             self.assert_in_step(core, ann, resume)
             self.flushLoggedErrors()
 
-    def test_what_the_node_sends(self):
+    def test_unsendable_node_message_is_refused(self):
         """A push, a pull or a publication of code in the node is refused there; its receivers are left alone."""
         for bad in (
             Message(kinds.PUSH, "c", fields={kinds.METADATA: NO_TEXT}),
@@ -115,7 +115,7 @@ class Unsendable(SynchronousTestCase):
             again.hello(features=["resume"], resume={**resume, "received": 1})
             self.assertEqual(again.take(), [])
 
-    def test_what_a_hook_makes(self):
+    def test_unsendable_hook_result_is_refused(self):
         """A hook's message that cannot be sent is refused to who sent the first one."""
         for hook in ("before_message", "before_publish"):
             for made in ({"body": b"x" * 5000}, {"codec": 300}):

@@ -106,7 +106,7 @@ class TakenTests(LaneCase):
         ends = [each.get(kinds.ERROR_NAME) for each in self.ann.take()]
         self.assertEqual(ends, [errors.DeadlineExceeded().label] * 2)
 
-    def test_several_providers(self) -> None:
+    def test_several_providers_take_turns(self) -> None:
         """They take turns, also when one of them speaks JSON."""
         others = [self.twins.client(form) for form in ("tcp", "json")]
         for each in others:
@@ -130,19 +130,19 @@ class TakenTests(LaneCase):
         doomed.send(self.pull("own.closes"), PUSH)
         self.assertEqual(self.bob.take(), [])
 
-    def test_slow_handler(self) -> None:
+    def test_slow_handler_is_answered_and_reported(self) -> None:
         """It is answered, and reported."""
         self.assertEqual(self.ann.send(self.pull("own.slow")), 0)
         self.assertEqual([each.body for each in self.ann.take()], [b"1"])
         self.assertEqual([side.application._operations.slow for side in self.twins.sides], [1, 1])
 
-    def test_behind_others(self) -> None:
+    def test_python_path_frame_keeps_its_place(self) -> None:
         """A frame that goes the long way takes none with it, and keeps its place."""
         odd = Message(kinds.PUSH, "m", b"odd", fields={kinds.USER: "bob", kinds.TTL_MS: 5000})
         self.assertEqual(self.ann.send(PUSH, odd, Message(kinds.PING), PUSH), 1)
         self.assertEqual([each.body for each in self.bob.take()], [b"hi", b"odd", b"hi"])
 
-    def test_cut_anywhere(self) -> None:
+    def test_only_split_frame_leaves_fast_path(self) -> None:
         """Wherever a read ends, only the frame that it ends in may go the long way."""
         for form in ("tcp", "ws"):
             self.meet(form)
@@ -170,7 +170,7 @@ class TakenTests(LaneCase):
         self.assertEqual([(each.kind, each.seq, each.fields) for each in back.got[1:]],
                          [(each.kind, each.seq, each.fields) for each in sent])  # fmt: skip
 
-    def test_nothing_kept(self) -> None:
+    def test_empty_resume_buffer_is_released(self) -> None:
         """A session whose client has everything gives back what it has kept frames in, until the next one."""
         self.bob.send(Message(kinds.PONG, fields={kinds.RECEIVED: self.bob.received}))
         self.twins.both(lambda side: side.core.pass_time(self.twins.config.timing.heartbeat_s * 0.6))
@@ -233,7 +233,7 @@ class ChangeTests(LaneCase):
         self.assertEqual(self.after(reload), ALL)
         self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.ann.take()[-4:]], ["denied"] * 4)
 
-    def test_permissions_of_another(self) -> None:
+    def test_cached_permissions_are_not_shared(self) -> None:
         """What one session was allowed another is not; nor a push to another user."""
         self.long_ways()
         self.twins.both(lambda side: setattr(side.core, "permit", Permit(push=("ann",))))
@@ -251,7 +251,7 @@ class ChangeTests(LaneCase):
         rules = {"channels": (ChannelRule(pattern="room", timestamp=True),), "pushes": (PushRule(pattern="m"),)}
         self.assertEqual(self.configured(**rules), {"push", "publish"})
 
-    def test_limit_of_calls(self) -> None:
+    def test_pending_call_limit_applies(self) -> None:
         """One is under way already."""
         self.assertEqual(self.configured(limits=Limits(pending_pulls_max=1)), {"pull", "handler"})
 
@@ -259,7 +259,7 @@ class ChangeTests(LaneCase):
         """A limit that is set later applies: the first of the four frames uses up its burst."""
         self.assertEqual(self.configured(limits=Limits(frames_per_s_max=1, rate_burst_s=1)), ALL - {"pull"})
 
-    def test_room_for_a_resume(self) -> None:
+    def test_python_evicts_from_resume_buffer(self) -> None:
         """Where old frames have to make room, Python finds them."""
         self.meet(config=Config(timing=Timing(resume_bytes_max=1000, resume_ack_bytes=500)))
         for _ in range(5):
@@ -278,14 +278,14 @@ class ChangeTests(LaneCase):
             self.meet()
             self.assertEqual(self.after(lambda side: setattr(side.core.hooks, name, hook)), expected)  # noqa: B023
 
-    def test_traces(self) -> None:
+    def test_tracing_applies_only_while_observed(self) -> None:
         """While there is a witness, and no longer."""
         witness = MessageObserver()
         self.assertEqual(self.after(lambda side: side.core.hub.observers.add(witness)), ALL)
         self.twins.both(lambda side: side.core.hub.observers.remove(witness))
         self.assertEqual(self.long_ways(), set())
 
-    def test_waiting_for_a_store(self) -> None:
+    def test_frames_wait_for_durable_publication(self) -> None:
         """Frames behind a durable publication keep their place."""
         for behind in (PUSH, PUBLISH, self.pull()):
             self.ann.send(SAFE[0], behind, SAFE[0])
@@ -295,7 +295,7 @@ class ChangeTests(LaneCase):
             self.assertEqual(len(self.bob.take()), 1)
         self.assertEqual(self.long_ways(), set())
 
-    def test_other_nodes(self) -> None:
+    def test_fast_path_works_in_cluster(self) -> None:
         """Messages stay on the fast path in a cluster, which asks where else they must go."""
         results = {"candidates": 0, "push_route": None, "event_route": None, "choose": 0, "find": 0, "publish": 0}
         remote_nodes = mock.Mock(grouped=False, **{f"{name}.return_value": each for name, each in results.items()})
@@ -308,7 +308,7 @@ class ChangeTests(LaneCase):
             self.meet()
             self.assertEqual(self.after(lambda side: setattr(session_of(side, user), "moving", mock.Mock())), expected)  # noqa: B023
 
-    def test_registration_and_membership(self) -> None:
+    def test_departed_member_or_provider_gets_nothing(self) -> None:
         """Who has left gets nothing."""
         self.long_ways()
         self.bob.send(asking(kinds.UNREGISTER, "add"), asking(kinds.UNSUBSCRIBE, "room"))
@@ -316,7 +316,7 @@ class ChangeTests(LaneCase):
         self.assertEqual(self.long_ways(), {"pull"})
         self.assertEqual([each.kind for each in self.bob.take()], [kinds.PUSH])
 
-    def test_groups_and_selections(self) -> None:
+    def test_shared_and_filtered_subscriptions_apply(self) -> None:
         """Members that do not take every event."""
         for request in (asking(kinds.SUBSCRIBE, "$group.g.room"), asking(kinds.SUBSCRIBE, "*", skip_own=True)):
             self.meet()
@@ -324,23 +324,23 @@ class ChangeTests(LaneCase):
             self.ann.send(request)
             self.assertEqual(self.long_ways(), {"publish"})
 
-    def test_another_handler(self) -> None:
+    def test_replaced_handler_is_used(self) -> None:
         """One that has taken the name."""
         other = mock.Mock()
         taken = self.after(lambda side: side.core.hub.provide({"own.echo": other, "add": other}))
         self.assertEqual((taken, other.pull.call_count), ({"pull", "handler"}, 4))
 
-    def test_handlers_stop(self) -> None:
+    def test_stopped_handlers_are_not_called(self) -> None:
         """The node stops: no further one is called."""
         self.after(lambda side: side.application.stop())
         self.assertEqual(self.ann.take()[-1].body, b"the node is stopping")
 
-    def test_slow_receiver(self) -> None:
+    def test_slow_receiver_policy_applies(self) -> None:
         """Its frames wait one by one, where its policy applies."""
         paused = self.after(lambda side: side.transports[self.bob.number].producer.pauseProducing())
         self.assertEqual(paused, ALL - {"handler"})
 
-    def test_receiver_gone(self) -> None:
+    def test_lost_or_ended_receiver_is_handled(self) -> None:
         """Lost, sent away by a drain, or ended as when its token has expired."""
         ends: tuple[Callable[[Side], object], ...] = (
             lambda side: side.transports[self.bob.number].lose(),
@@ -351,7 +351,7 @@ class ChangeTests(LaneCase):
             self.meet()
             self.assertLessEqual({"pull", "push"}, self.after(end))
 
-    def test_sender_gone(self) -> None:
+    def test_frames_after_sender_ends_are_dropped(self) -> None:
         """What comes behind its end reaches nobody."""
         self.after(lambda side: session_of(side, "ann").close(kinds.EXPIRED))
         self.assertEqual([each.kind for each in self.bob.take()], [kinds.PULL, kinds.PUSH, kinds.EVENT, kinds.CANCEL])
@@ -375,7 +375,7 @@ class SafetyTests(LaneCase):
             for place in places:
                 self.assertRaises(TypeError, function, *right[:place], object(), *right[place + 1 :])
 
-    def test_any_slot(self) -> None:
+    def test_invalid_slot_value_at_most_raises(self) -> None:
         """Whichever slot of whichever object is empty or holds something else: an exception at worst."""
         self.meet(alone=True)
         self.long_ways()
@@ -418,7 +418,7 @@ class SafetyTests(LaneCase):
         if before:
             setattr(thing, name, *before)
 
-    def test_mistake_of_a_dialect(self) -> None:
+    def test_dialect_bug_loses_only_one_message(self) -> None:
         """It costs that one message: neither those behind it, which count as arrived, nor their sender's connection."""
         self.meet(bob="json", alone=True)
         side = self.twins.sides[0]
@@ -437,7 +437,7 @@ class SafetyTests(LaneCase):
         self.assertEqual([each.body for each in self.bob.take()], [b"a", b"b"])
         self.assertFalse(side.transports[self.ann.number].ended)
 
-    def test_mutated_frames(self) -> None:
+    def test_mutated_frames_raise_nothing(self) -> None:
         """Nothing is raised, and nothing logged."""
         self.assertGreater(mutate(1, 1500), 3000)
 

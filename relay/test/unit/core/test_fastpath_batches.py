@@ -33,7 +33,7 @@ class SeriesTests(LaneCase):
             self.assertEqual([(each.seq, each.get(kinds.REACHED)) for each in answers], [(7, len(members))] * 4)
         self.assertEqual([each.get(kinds.OFFSET) for each in answers], [7, 9, 10, 12])
 
-    def test_store_without_runs(self) -> None:
+    def test_store_without_runs_gets_single_records(self) -> None:
         """A store that does not accept runs gets a record for each publication."""
         self.twins.both(lambda side: setattr(side.core.durable, "runs", False))
         self.assertEqual(self.answered() + self.answered(), [1, 3, 4, 6])
@@ -63,7 +63,7 @@ class SeriesTests(LaneCase):
         forwarded = [call.args[2].body for call in remote_nodes.tell.call_args_list]
         self.assertEqual(forwarded, [each.body for each in SAFE] * 4)
 
-    def test_durable_refused(self) -> None:
+    def test_store_error_reaches_each_publication(self) -> None:
         """Each gets the store's error, or that of the limit of what waits for it."""
         self.meet(config=Config(history=HistoryLimits(waiting_bytes_max=70)))
         self.ann.send(SAFE[0])
@@ -74,7 +74,7 @@ class SeriesTests(LaneCase):
         self.twins.both(lambda side: setattr(side.core.durable, "failing", errors.Unavailable()))
         self.assertEqual([each.get(kinds.ERROR_NAME) for each in self.stored()], ["unavailable"] * 2)
 
-    def test_answered_together(self) -> None:
+    def test_batched_replies_match_single_ones(self) -> None:
         """In each form the answers are sent, counted, kept and let go as they would be one by one."""
         for form, resume in (("tcp", True), ("joined", True), ("ws", True), ("tcp", False)):
             self.meet(form, resume=resume)
@@ -90,14 +90,14 @@ class SeriesTests(LaneCase):
         self.answered()
         self.assertEqual((self.ann.send(SAFE[1], SAFE[1]), self.stored()), (0, []))
 
-    def test_room_for_a_resume(self) -> None:
+    def test_older_replies_are_evicted_from_resume_buffer(self) -> None:
         """Older answers make room for newer ones."""
         self.meet(config=Config(timing=Timing(resume_bytes_max=1000, resume_ack_bytes=500)))
         for _ in range(6):
             self.assertEqual(len(self.answered()), 2)
         self.assertLessEqual(session_of(self.twins.sides[0], "ann").unacked_bytes, 1000)
 
-    def test_publisher_changed(self) -> None:
+    def test_publisher_may_change_state_during_write(self) -> None:
         """While the store writes it has become slow, is away, or has ended."""
         changes: tuple[Callable[[Side], object], ...] = (
             lambda side: side.transports[self.ann.number].producer.pauseProducing(),
@@ -111,7 +111,7 @@ class SeriesTests(LaneCase):
             self.twins.both(change)
             self.assertNotIn(kinds.REPLY, [each.kind for each in self.stored()])
 
-    def test_resumed_in_another_form(self) -> None:
+    def test_replies_follow_encoding_of_resumed_connection(self) -> None:
         """The answers are sent again, and those of what the store has yet to write follow in that form."""
         self.answered()
         self.answered()

@@ -96,7 +96,7 @@ class LeavingTests(LinksCase):
         got = [(each.body, each.get(kinds.FROM_USER)) for each in self.node.eve.take()]
         self.assertEqual(got, [(each.body, "ann") for each in mixed])
 
-    def test_here_and_there(self) -> None:
+    def test_push_reaches_local_and_remote_sessions(self) -> None:
         """A user with sessions on both gets it on both."""
         others = [each.cluster.guest(2, "bob") for each in self.nodes.values()]
         self.assertEqual(self.sends(PUSH), 0)
@@ -121,7 +121,7 @@ class LeavingTests(LinksCase):
         delivery, neighbour = self.node.exchange.delivery, self.node.exchange.peers.by_node[2]
         self.assertEqual((delivery.backpressure.paced, neighbour.dropped), (1, 1))
 
-    def test_too_large(self) -> None:
+    def test_oversized_push_is_not_sent(self) -> None:
         """What the other node would end the link for is not sent."""
         for each in self.nodes.values():
             each.exchange.peers.by_node[2].frame_bytes_max = 500
@@ -171,7 +171,7 @@ class ArrivingTests(LinksCase):
         )
         self.assertEqual((self.arrive(*wrong), self.bob.take()), (3, []))
 
-    def test_closer_look(self) -> None:
+    def test_special_receivers_are_handled(self) -> None:
         """A session that moves, is away, is slow, or speaks JSON; and while somebody traces."""
         changes: tuple[Callable[[Side], object], ...] = (
             lambda side: setattr(session_of(side, "bob"), "moving", mock.Mock()),
@@ -187,7 +187,7 @@ class ArrivingTests(LinksCase):
         self.twins.client("json", "bob")
         self.assertEqual(self.arrive(record()), 1)
 
-    def test_room_for_a_resume(self) -> None:
+    def test_python_evicts_from_resume_buffer(self) -> None:
         """Where old frames have to make room, Python finds them; by the limit as it is now."""
         self.arrive(record())
         config = msgspec.structs.replace(self.twins.config, timing=Timing(resume_bytes_max=600, resume_ack_bytes=300))
@@ -203,7 +203,7 @@ class ArrivingTests(LinksCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 2)
         self.assertEqual((self.node.exchange.arrivals.failed, len(self.ann.take())), (1, 1))
 
-    def test_changed_bytes(self) -> None:
+    def test_corrupted_records_have_the_same_effect(self) -> None:
         """With any byte changed, or cut off anywhere, a record has the same effect and ends the link alike."""
         rng, good, broken = random.Random(1), record(), 0
         for at in range(len(good)):

@@ -98,7 +98,7 @@ def asked(core: Core, guest: Guest, pattern: str, **options: Any) -> tuple[dict[
 class Subscribing(SynchronousTestCase):
     """Who subscribes later."""
 
-    def test_any_channel(self) -> None:
+    def test_last_value_precedes_live_events(self) -> None:
         """By name and by pattern, with and without history, the last value comes behind the reply, flagged, with its
         time; what is live follows."""
         core = core_of()
@@ -147,7 +147,7 @@ class Subscribing(SynchronousTestCase):
                 self.assertEqual(subscribe(core, core.guest(), pattern, retained=True)[1], [], pattern)
         self.assertEqual((core.router.last_values.count, core.router.last_values.bytes), (0, 0))
 
-    def test_what_changes_meanwhile(self) -> None:
+    def test_changes_during_slow_read_arrive_once(self) -> None:
         """While a slow reader takes them, nothing is missing and nothing comes twice."""
         core = core_of(history=HistoryLimits(page_bytes_max=500))
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -191,7 +191,7 @@ class Subscribing(SynchronousTestCase):
         self.assertEqual(subscribe(core, core.guest(), "a", retained=True)[1], [])
         self.assertEqual(ann.answer(keep(ann, "b", b"x")).kind, kinds.REPLY)
 
-    def test_many_with_an_end(self) -> None:
+    def test_replaced_expiry_times_do_not_accumulate(self) -> None:
         """What was kept of earlier ends of a value does not add up."""
         core = core_of()
         ann = core.guest("ann")
@@ -273,7 +273,7 @@ class Asking(SynchronousTestCase):
         self.assertEqual(asked(core, ann, "a.3"), ({"a.3": b"a.3"}, ""))
 
 
-    def test_listed_once(self) -> None:
+    def test_pages_share_one_name_listing(self) -> None:
         """The pages of one reader share a listing of the names; the values are those of now."""
         self.patch(last_value_requests, "LISTED_S", 600.0)
         core = core_of()
@@ -320,7 +320,7 @@ class OnDisk(SynchronousTestCase):
         self.assertEqual(disk.work(), 1)
         self.assertEqual([(each.seq, each.get(kinds.REACHED)) for each in ann.take()], [(first, 1), (second, 0)])
 
-    def test_not_stored(self) -> None:
+    def test_full_disk_is_reported_to_publisher(self) -> None:
         """Where the disk is full the publisher hears that it may be lost."""
         disk = Disk()
         core = core_of(disk)
@@ -331,7 +331,7 @@ class OnDisk(SynchronousTestCase):
         (answer,) = ann.take()
         self.assertEqual(outcome(answer), (errors.Full.code, True, "unknown"))
 
-    def test_written_behind(self) -> None:
+    def test_unacknowledged_values_are_written_within_a_second(self) -> None:
         """What nobody waits for is written within a second, the newest of each channel; the node's stop writes all."""
         disk = Disk()
         core = core_of(disk)
@@ -390,7 +390,7 @@ class OnSqlite(FileCase):
         self.assertEqual((found["h"].frame, found["h"].offset, len(found["h"].epoch) > 0), (b"of a history", 1, True))
         self.assertEqual(store.last_values.take(), ())
 
-    async def test_version_3(self) -> None:
+    async def test_version_3_file_is_upgraded(self) -> None:
         """A file of the version before is brought to this one."""
         store = self.store()
         await self.append(store, self.publication(b"x", "h", retained=True))
@@ -425,7 +425,7 @@ class Table(SynchronousTestCase):
 
     @given(st.lists(st.tuples(names, st.booleans()), max_size=25), patterns)
     @settings(max_examples=300, deadline=None)
-    def test_as_matches(self, changes: list[tuple[str, bool]], pattern: str) -> None:
+    def test_lookup_matches_brute_force(self, changes: list[tuple[str, bool]], pattern: str) -> None:
         """It finds what looking at every name finds, and keeps nothing of what was removed."""
         table: NameTable[str] = NameTable()
         held: set[str] = set()

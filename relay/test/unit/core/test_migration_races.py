@@ -93,13 +93,13 @@ class StartTests(RaceTestCase):
         self.all.settle(0.2)
         self.assertEqual((self.resumed(gone), self.resumed(guest)), ([], [False]))
 
-    def test_busy_itself(self):
+    def test_own_startup_time_does_not_count_against_peers(self):
         """While it opens its files it hears nobody: that is not held against them."""
         self.all.clock.advance(5.0)
         self.all.settle(1.0)
         self.assertFalse(self.meeting.over)
 
-    def test_slow(self):
+    def test_slow_node_gets_longer_but_limited_wait(self):
         """A node that says something is waited for longer, but not for ever."""
         self.all.transports[4].held.add(1)
         self.all.join(4)
@@ -121,7 +121,7 @@ class StartTests(RaceTestCase):
         self.all.settle(0.2)
         self.assertEqual((self.resumed(guest), guest.goodbye().reason), ([], kinds.UNAUTHORIZED))
 
-    def test_during_a_move(self):
+    def test_starting_node_waits_for_running_migrations(self):
         """It serves nobody before the sessions have arrived that were moving: they would miss what its clients say."""
         self.ann.leave()
         release = self.hold(3, 2)
@@ -150,7 +150,7 @@ class StopTests(RaceTestCase):
         count: int = self.successResultOf(left)
         return count
 
-    def test_goes_on(self):
+    def test_stopping_node_stays_while_sessions_migrate(self):
         """It stays as long as sessions go."""
         self.assertEqual(self.leave_slowly(10.0), 0)
 
@@ -170,7 +170,7 @@ class StopTests(RaceTestCase):
         self.all.settle(8.2)
         self.assertEqual({each.goodbye().reconnect_after_ms for each in guests}, {0})
 
-    def test_no_heirs(self):
+    def test_dead_nodes_take_over_no_sessions(self):
         """Nodes that have died take nothing, though they are still remembered."""
         self.assertTrue(moves(self.all.cores[1]).has_heirs())
         self.all.kill(2)
@@ -198,7 +198,7 @@ class StopTests(RaceTestCase):
 class MeanwhileTests(RaceTestCase):
     """Messages, while their sender or their receiver moves."""
 
-    def test_asked_seldom(self):
+    def test_barrier_requests_are_rate_limited(self):
         """A node that is slow to mark the moment is not asked for that at each look."""
         self.ann.leave()
         release = self.hold(3, 2)
@@ -210,7 +210,7 @@ class MeanwhileTests(RaceTestCase):
         release()
         self.assertEqual(self.resumed(self.ann.guest), [True])
 
-    def test_not_overtaken(self):
+    def test_new_node_does_not_overtake_slow_link(self):
         """What it said over a slow link comes before what it says at the new node."""
         self.ask(self.eve, kinds.SUBSCRIBE, "room")
         release = self.hold(1, 3)
@@ -221,7 +221,7 @@ class MeanwhileTests(RaceTestCase):
         release()
         self.assertEqual(self.bodies(self.eve, kinds.EVENT), [b"1", b"2"])
 
-    def test_under_way(self):
+    def test_waiting_covers_only_started_migrations(self):
         """Who waits for the moves of a node waits for those that had begun, and for no later one."""
         in_flight = MigrationBarrier()
         first, second = in_flight.begin(), in_flight.begin()
@@ -251,18 +251,18 @@ class MeanwhileTests(RaceTestCase):
         self.all.settle(0.2)
         return [each for each in self.ann.read() if each.body == b"x"]
 
-    def test_push_to_a_procedure(self):
+    def test_push_to_procedure_is_forwarded(self):
         """It is passed on."""
         self.ask(self.ann.guest, kinds.REGISTER, "work")
         self.assertEqual(len(self.late(kinds.PUSH, "work")), 1)
         self.assertEqual(self.eve.answer(self.eve.seq).get(kinds.REACHED), 1)
 
-    def test_event_of_a_group(self):
+    def test_shared_subscription_event_is_forwarded(self):
         """Likewise."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "$group.all.jobs")
         self.assertEqual(len(self.late(kinds.PUBLISH, "jobs")), 1)
 
-    def test_call_of_a_user(self):
+    def test_call_to_user_reaches_new_node(self):
         """The new node is asked."""
         self.assertEqual(len(self.late(kinds.PULL, "work", user="ann")), 1)
 
@@ -277,7 +277,7 @@ class MeanwhileTests(RaceTestCase):
         release()
         self.assertEqual(self.ann.bodies(), [b"x"])
 
-    def test_numbers_of_calls(self):
+    def test_call_numbers_stay_unique_across_migrations(self):
         """One that it has not answered two moves later has another number than those that it is asked on its way."""
         self.bob.send(kinds.PULL, "work", b"1", user="ann")
         self.all.settle()
@@ -286,7 +286,7 @@ class MeanwhileTests(RaceTestCase):
         self.assertTrue(self.ann.go(3).resumed)
         self.assertGreater(self.ann.guest.connection.session.next_seq, max(numbers) + 1000)
 
-    def test_second_subscriber(self):
+    def test_second_subscriber_waits_for_announcement(self):
         """It is answered when the other nodes know of the first one's channel, no sooner."""
         release = self.hold(1, 2)
         zoe = self.all.guest(1)
@@ -325,7 +325,7 @@ class HistoryTests(RaceTestCase):
             self.all.settle(0.2)
             self.assertEqual(self.resumed(guest), [True])
 
-    def test_not_for_ever(self):
+    def test_sessions_migrate_without_majority(self):
         """Without a majority sessions move, too."""
         self.lagging = {1, 2}
         self.ann.leave()
@@ -370,11 +370,11 @@ class FailureTests(RaceTestCase):
         self.assertTrue(self.dies_meanwhile(b"x").resumed)
         self.assertEqual(self.ann.bodies(), [b"x", b"x"])
 
-    def test_too_much_came(self):
+    def test_buffer_during_migration_is_limited(self):
         """Not more than a session may keep."""
         self.assertFalse(self.dies_meanwhile(bytes(60_000)).resumed)
 
-    def test_it_dies_behind_the_move(self):
+    def test_call_is_unknown_if_new_node_dies_later(self):
         """A call that came while the client was away may have been carried out there."""
         self.ann.leave()
         seq = self.eve.send(kinds.PULL, "work", b"?", user="ann")
@@ -395,7 +395,7 @@ class FailureTests(RaceTestCase):
         self.all.kill(2)
         self.assertEqual(len(self.all.messages[1].delivery.calls), 0)
 
-    def test_an_earlier_hello(self):
+    def test_earlier_hello_does_not_take_session(self):
         """It does not take the session from the client's later connection."""
         self.ann.leave()
         release = self.hold(2, 1)
@@ -417,7 +417,7 @@ class FailureTests(RaceTestCase):
         self.all.settle(1.0)
         self.assertEqual((earlier.goodbye().reason, later.peer.closed), (kinds.UNAVAILABLE, None))
 
-    def test_given_up(self):
+    def test_late_session_does_not_block_new_one(self):
         """A session that does not come in time is not in the way of the one that its client begins."""
         self.ask(self.ann.guest, kinds.REGISTER, "work")
         self.ann.leave()
@@ -427,7 +427,7 @@ class FailureTests(RaceTestCase):
         self.assertEqual(self.resumed(guest), [False])
         self.assertEqual(self.ask(guest, kinds.REGISTER, "work").kind, kinds.REPLY)
 
-    def test_drained_before_its_welcome(self):
+    def test_drain_disconnects_client_waiting_for_migration(self):
         """A node that is drained sends away who waits for it, too."""
         self.hold(3, 2)
         self.ann.leave()

@@ -97,7 +97,7 @@ class Joining(SynchronousTestCase):
         )
     )
     @settings(max_examples=150, deadline=None)
-    def test_same_bytes_as_the_plain_twin(self, steps):
+    def test_bytes_match_reference(self, steps):
         """Whatever the transport pauses and whenever turns end: the same bytes in the same order."""
         box, turn, written, _ = outbox(queue_bytes_max=1 << 20)
         plain = PlainOutbox()
@@ -120,7 +120,7 @@ class Joining(SynchronousTestCase):
 class Straight(SynchronousTestCase):
     """The outbox over a transport that joins writes itself."""
 
-    def test_written_at_once(self):
+    def test_frames_are_written_immediately(self):
         """The transport has every frame as soon as it is sent, and nothing waits for the end of the turn."""
         box, turn, written, _ = outbox(kind=WriteThroughOutbox)
         box.send(b"a")
@@ -151,7 +151,7 @@ class Straight(SynchronousTestCase):
         ),
     )
     @settings(max_examples=200, deadline=None)
-    def test_same_as_the_joining_twin(self, policy, steps):
+    def test_behaviour_matches_coalescing_outbox(self, policy, steps):
         """Whatever is sent and however slow the peer is: the bytes, the overflows and the counts of ``Outbox``."""
         twins = [outbox(policy, 200, kind) for kind in (Outbox, WriteThroughOutbox)]
         for step in steps:
@@ -186,7 +186,7 @@ class SlowPeers(SynchronousTestCase):
         self.assertEqual(overflows, ["overflow"])
         self.assertEqual(written, [])
 
-    def test_drop_oldest(self):
+    def test_drop_oldest_replaces_frames_with_skip(self):
         """The oldest droppable frames go, a skip stands in their place, the rest keeps its order."""
         box, turn, written, overflows = outbox("drop_oldest", 1000)
         box.pauseProducing()
@@ -247,7 +247,7 @@ class SlowPeers(SynchronousTestCase):
             turn.end()
             self.assertEqual(b"".join(written), out)
 
-    def test_past_their_time(self):
+    def test_expired_frames_are_dropped_and_counted(self):
         """Frames that waited for longer than they are worth anything are left out, and counted."""
         clock = [5.0]
         box, turn, written, _ = outbox("disconnect")
@@ -260,7 +260,7 @@ class SlowPeers(SynchronousTestCase):
         turn.end()
         self.assertEqual((b"".join(written), box.skipped, box.queued_bytes), (b"<skip 2>0 7000 ", 2, 0))
 
-    def test_a_frame_larger_than_the_queue(self):
+    def test_frame_larger_than_queue_is_kept(self):
         """The newest is not lost, and nobody is sent away for it; of several the last is there."""
         for policy in ("disconnect", "drop_oldest", "latest"):
             box, turn, written, overflows = outbox(policy, 1000)
@@ -359,7 +359,7 @@ class SlowPeers(SynchronousTestCase):
         box.send(b"y", None, DROPPABLE)
         self.assertEqual(overflows, ["overflow"])
 
-    def test_little_room_beside_what_must_stay_overflows(self):
+    def test_too_little_droppable_space_overflows(self):
         """Where droppable frames have less than an eighth of the queue, each would cost a walk: the peer must go."""
         box, _, _, overflows = outbox("drop_oldest", 1000)
         box.pauseProducing()

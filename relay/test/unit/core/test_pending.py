@@ -113,7 +113,7 @@ class Waiting(SynchronousTestCase):
     """A pull is in its caller's table while its handler waits, and never before or after."""
 
     @given(st.text("mrfew", max_size=5), st.lists(st.sampled_from(["then", "cancel", "late"]), max_size=4))
-    def test_same_as_the_plain_twin(self, script: str, later: list[str]) -> None:
+    def test_results_match_reference(self, script: str, later: list[str]) -> None:
         """Whatever a handler does at once and later, its caller sees what a table kept from the beginning gives."""
         fast = transcript(script, later, HandlerCall, self)
         self.assertEqual(fast, transcript(script, later, PlainPull, self))

@@ -67,7 +67,7 @@ class SharingTests(SynchronousTestCase):
 class PermissionsTests(SynchronousTestCase):
     """A permit and a user."""
 
-    def test_nothing_by_default(self):
+    def test_empty_permissions_allow_nothing(self):
         """An empty permit allows nothing."""
         empty = Permissions(Permit(), "ann")
         for action in ACTIONS:
@@ -94,13 +94,13 @@ class PermissionsTests(SynchronousTestCase):
             error = Permissions(Permit(subscribe=patterns), "ann").denied("subscribe", "subscribe to lobby")
             self.assertEqual(str(error), f"subscribe to lobby; allowed: {told}")
 
-    def test_actions_are_apart(self):
+    def test_actions_are_independent(self):
         """A permission for one action says nothing about another."""
         may = Permissions(Permit(publish=("room.*",)), "ann")
         self.assertTrue(may.allows("publish", "room.1"))
         self.assertFalse(may.allows("subscribe", "room.1"))
 
-    def test_own_name(self):
+    def test_user_placeholder_matches_own_name(self):
         """``{user}`` is the session's own name, in a segment or in a part of one."""
         may = Permissions(Permit(subscribe=("user.{user}.**", "inbox-{user}")), "ann")
         self.assertTrue(may.allows("subscribe", "user.ann.mail"))
@@ -122,7 +122,7 @@ class PermissionsTests(SynchronousTestCase):
         self.assertFalse(may.allows_user("bind", "bob@example.com"))
         self.assertFalse(may.allows("bind", "ann@example.com"))
 
-    def test_users_by_pattern(self):
+    def test_users_are_matched_by_segments(self):
         """Users are matched over the segments of their names; nothing in a user's name is a wildcard."""
         may = Permissions(Permit(push=("team.*",)), "ann")
         self.assertTrue(may.allows_user("push", "team.bob"))
@@ -132,7 +132,7 @@ class PermissionsTests(SynchronousTestCase):
 
     @settings(max_examples=300, deadline=None)
     @given(st.text("ab.*%$4{}user", min_size=1, max_size=6), st.sampled_from(NAMES))
-    def test_no_user_name_widens(self, user: str, name: str):
+    def test_user_name_cannot_widen_permissions(self, user: str, name: str):
         """What ``x.{user}.y`` allows a user is one name, which no other user is allowed."""
         may = Permissions(Permit(publish=("{user}", "{user}.b", "a.{user}.**")), user)
         own, inner = own_pattern("{user}", user), user_segment(user)
@@ -172,7 +172,7 @@ class PermissionsTests(SynchronousTestCase):
         for name, expected in [("a.b", True), ("a.b.c", False), ("a.*", True), ("a.**", False)]:
             self.assertEqual([may.allows("call", name), may.allows("call", name)], [expected, expected])
 
-    def test_shared_without_user(self):
+    def test_permissions_without_placeholder_are_shared(self):
         """A permit that does not mention the user is compiled once for all users; the others per user."""
         plain, own = Permit(publish=("room.*",)), Permit(publish=("{user}",))
         self.assertIs(permissions_for(plain, "ann"), permissions_for(plain, "bob"))

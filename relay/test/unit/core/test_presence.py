@@ -56,7 +56,7 @@ class GraceTests(SynchronousTestCase):
         self.watcher = self.core.guest("w")
         self.watcher.send(kinds.SUBSCRIBE, "room.*", WATCHED)
 
-    def test_lost_and_back(self):
+    def test_reconnect_within_grace_causes_no_event(self):
         """Another session of the same user and device takes the place: no event, the same id and since, one member."""
         ann = self.core.guest("ann", device="phone")
         ann.send(kinds.SUBSCRIBE, "room.1")
@@ -77,7 +77,7 @@ class GraceTests(SynchronousTestCase):
         self.assertEqual(told(self.watcher), [("left", "room.1", first), ("vacated", "room.1", "")])
         self.assertEqual(listed(self.watcher, "room.1"), {})
 
-    def test_unsubscribed_and_back(self):
+    def test_resubscribe_within_grace_causes_no_event(self):
         """A session that unsubscribes and subscribes again in time; a moment too late it has left and joins."""
         ann = self.core.guest("")
         ann.send(kinds.SUBSCRIBE, "room.1")
@@ -114,7 +114,7 @@ class GraceTests(SynchronousTestCase):
         tablet[1].send(kinds.SUBSCRIBE, "room.2")
         self.assertEqual(len(listed(self.watcher, "room.2")), 2)
 
-    def test_gone_for_good(self):
+    def test_goodbye_kick_and_revocation_skip_grace(self):
         """Who says goodbye, is kicked or revoked has left at once; a device that another session replaces has not."""
         for leave in (
             lambda guest: guest.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL}),
@@ -133,7 +133,7 @@ class GraceTests(SynchronousTestCase):
         self.core.pass_time(5)
         self.assertEqual(told(self.watcher), [])
 
-    def test_resume_window_counts(self):
+    def test_resume_window_counts_towards_grace(self):
         """A session that waited in vain to be resumed was away for that long already."""
         ann = self.core.guest("ann", features=["resume"])
         ann.send(kinds.SUBSCRIBE, "room.1")
@@ -144,7 +144,7 @@ class GraceTests(SynchronousTestCase):
         self.core.pass_time(1.2)
         self.assertEqual([each[0] for each in told(self.watcher)], ["left", "vacated"])
 
-    def test_back_as_somebody_else(self):
+    def test_return_as_other_user_is_leave_and_join(self):
         """A session that left and is back as another user: the one is gone, the other joins; the sender is right."""
         ann = self.core.guest("ann")
         session = ann.connection.session
@@ -156,7 +156,7 @@ class GraceTests(SynchronousTestCase):
         found = [(m.kind, m.get(kinds.FROM_USER), read(m, Member).user) for m in self.watcher.take()]
         self.assertEqual(found, [(kinds.LEFT, "ann", "ann"), (kinds.JOINED, "bob", "bob")])
 
-    def test_bound_in_the_channel(self):
+    def test_rebinding_member_is_leave_and_join(self):
         """A member that speaks for another user from now on: the one has left, the other joined; it stays occupied."""
         ann = self.core.guest("ann")
         ann.send(kinds.SUBSCRIBE, "room.1")
@@ -199,7 +199,7 @@ class GraceTests(SynchronousTestCase):
             ann.send(kinds.UNSUBSCRIBE, name)
             self.assertEqual([each[0] for each in told(watcher)], events, name)
 
-    def test_count_only(self):
+    def test_count_includes_members_in_grace(self):
         """The count alone, of those who are there and of those who may be back."""
         guests = [self.core.guest(f"u{number}") for number in range(3)]
         for guest in guests:
@@ -210,7 +210,7 @@ class GraceTests(SynchronousTestCase):
         seq = self.watcher.send(kinds.PRESENCE, "nobody", {"count_only": True})
         self.assertEqual(read(self.watcher.answer(seq), Members), Members(0))
 
-    def test_list_is_cut(self):
+    def test_list_is_truncated_but_count_is_not(self):
         """The list is cut at its limit, those away included; the count is not."""
         core = Core(config(limits=Limits(presence_list_max=2)))
         guests = [core.guest(f"u{number}") for number in range(4)]
@@ -248,7 +248,7 @@ class UserTests(SynchronousTestCase):
     def found(self, seq: int) -> UserPresence:
         return read(self.ann.answer(seq), UserPresence)
 
-    def test_last_seen(self):
+    def test_last_seen_follows_users_state(self):
         """Here: no time. Gone a moment ago: still here, then the time not yet written. Later: what the store says."""
         bob = self.core.guest("bob")
         self.assertEqual(self.found(self.ask("bob")), UserPresence(True, 1))
@@ -265,7 +265,7 @@ class UserTests(SynchronousTestCase):
         self.store.let_go()
         self.assertEqual(self.found(seq), UserPresence(False, 0, 0))
 
-    def test_not_written_yet(self):
+    def test_unwritten_last_seen_is_served_from_memory(self):
         """A time that waits to be written is told without the store."""
         core = Core(config(0.0), seen=FakePresence())
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -273,14 +273,14 @@ class UserTests(SynchronousTestCase):
         seq = ann.send(kinds.PRESENCE, user="bob")
         self.assertEqual(read(ann.answer(seq), UserPresence), UserPresence(False, 0, int(core.hub.wall() * 1000)))
 
-    def test_store_fails(self):
+    def test_store_failure_leaves_last_seen_unknown(self):
         """When the store does not know, nor does the answer."""
         self.store.error = Unavailable("the store is stopping")
         seq = self.ask("bob")
         self.store.let_go()
         self.assertEqual(self.ann.answer(seq).get(kinds.ERROR_CODE), Unavailable.code)
 
-    def test_written_in_batches(self):
+    def test_last_seen_is_written_in_batches(self):
         """Not one by one: after a while, or when there are many; at the end also those who are still here."""
         self.assertEqual(self.store.batches, [])
         self.core.pass_time(1.2)

@@ -90,7 +90,7 @@ class ModelTests(SynchronousTestCase):
 
     @given(STEPS, st.sampled_from([2.0, 2.0, 0.0]))
     @settings(max_examples=150, deadline=None)
-    def test_adds_up(self, steps, grace_s):
+    def test_events_reproduce_member_list(self, steps, grace_s):
         """At every moment, for watchers of a pattern and of a channel that they are members of; occupied and vacated go
         with the first and the last."""
         core = Core(config(grace_s), EVERYTHING)

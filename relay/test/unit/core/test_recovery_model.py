@@ -166,7 +166,7 @@ class Recovering(SynchronousTestCase):
         world.settle()
         world.check(self)
 
-    def test_own_is_no_gap(self) -> None:
+    def test_own_publication_is_not_a_gap(self) -> None:
         """The answer to a publication that does not come back says where it is: history need not be asked."""
         world = World(("mem.1",), 10)
         for what, count in (("publish", 1), ("own", 2), ("publish", 1)):

@@ -102,7 +102,7 @@ class MoveTests(MessageTestCase):
         """How many there are on each node."""
         return [len(core.hub.sessions) for core in self.all.cores.values()]
 
-    def test_nothing_is_left(self):
+    def test_migration_leaves_no_cycles_or_cached_targets(self):
         """Moves and calls between nodes leave no cycles, for which a node's collector comes too seldom, and no targets
         in a cache."""
         gc.collect()
@@ -145,7 +145,7 @@ class MoveTests(MessageTestCase):
             self.assertEqual(answer.get(kinds.REACHED), 1)
         self.assertEqual(self.ann.bodies(), [b"1", b"2", b"3"])
 
-    def test_two_subscriptions_under_way(self):
+    def test_migration_waits_for_pending_subscriptions(self):
         """It leaves when the slower one is answered, too, and has sent the last value."""
         here = self.all.cores[1]
         self.ask(self.all.guest(1, "zoe"), kinds.PUBLISH, "room", b"old", flags=kinds.RETAINED)
@@ -160,13 +160,13 @@ class MoveTests(MessageTestCase):
         self.assertTrue(self.ann.come(2).resumed)
         self.assertEqual(self.ann.bodies(), [b"old"])
 
-    def test_silent(self):
+    def test_session_migrates_from_unnoticed_disconnect(self):
         """So it is when its node has not noticed that the connection is gone."""
         self.assertTrue(self.ann.go(3, noticed=False).resumed)
         self.assertEqual(self.ann.old.goodbye().reason, kinds.REPLACED)
         self.assertEqual(self.sessions(), [0, 1, 2])
 
-    def test_on_and_on(self):
+    def test_repeated_migrations_lose_nothing(self):
         """From node to node and back, also while others publish all the time: each event once, in order."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "other.*")
@@ -195,7 +195,7 @@ class MoveTests(MessageTestCase):
         for name, numbers in got.items():
             self.assertEqual(numbers, list(range(1, 1001)), name)
 
-    def test_calls_of_its_own(self):
+    def test_outgoing_calls_complete_after_migration(self):
         """What it had asked is answered, also step by step, or taken back."""
         self.ask(self.bob, kinds.REGISTER, "work")
         calls = [self.ann.guest.send(kinds.PULL, "work", b"%d" % number) for number in range(3)]
@@ -219,7 +219,7 @@ class MoveTests(MessageTestCase):
         self.assertEqual([len(moves(core).gone) for core in self.all.cores.values()], [0, 0, 0])
         self.assertEqual([len(each.delivery.calls) for each in self.all.messages.values()], [0, 0, 0])
 
-    def test_calls_to_answer(self):
+    def test_incoming_calls_follow_session(self):
         """What it was asked it answers from where it is; what it is asked from now on comes there."""
         self.ask(self.ann.guest, kinds.REGISTER, "work")
         calls = [guest.send(kinds.PULL, "work", b"?") for guest in (self.bob, self.eve)]
@@ -237,7 +237,7 @@ class MoveTests(MessageTestCase):
         self.all.settle()
         self.assertEqual(self.eve.answer(seq).body, b"yes")
 
-    def test_its_node_dies_later(self):
+    def test_session_survives_later_death_of_old_node(self):
         """Where calls were still under way: their callers hear so, and the session goes on."""
         self.ask(self.eve, kinds.REGISTER, "work")
         seq = self.ann.guest.send(kinds.PULL, "work", b"?")
@@ -249,14 +249,14 @@ class MoveTests(MessageTestCase):
         self.assertEqual((lost.seq, lost.get(kinds.ERROR_CODE)), (seq, errors.ProviderLost.code))
         self.assertTrue(self.ann.go(3).resumed)  # by its id alone nobody would find it
 
-    def test_its_node_is_gone(self):
+    def test_dead_old_node_means_new_session(self):
         """The client is told, and has a new session."""
         self.ann.leave()
         self.all.kill(1)
         welcome = self.ann.come(2)
         self.assertEqual((welcome.resumed, welcome.session == self.ann.welcome.session), (False, False))
 
-    def test_its_node_dies_meanwhile(self):
+    def test_old_node_death_leaves_no_partial_state(self):
         """Likewise, and nothing is left of what had come."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")
         self.ann.leave()
@@ -267,7 +267,7 @@ class MoveTests(MessageTestCase):
         self.assertEqual(len(self.all.cores[2].hub.sessions), 2)
         self.assertEqual(self.ask(self.bob, kinds.PUBLISH, "room", b"1").get(kinds.REACHED), 0)
 
-    def test_the_new_node_dies(self):
+    def test_client_returns_to_old_node_if_new_one_dies(self):
         """The client comes back to the first one, which has the session yet, or says that it is lost."""
         self.ann.leave()
         self.all.transports[3].held.add(1)
@@ -279,7 +279,7 @@ class MoveTests(MessageTestCase):
         self.all.transports[3].held.clear()
         self.assertTrue(self.ann.come(1).resumed)
 
-    def test_wrong_secret(self):
+    def test_wrong_secret_does_not_migrate_session(self):
         """Nobody gets another's session."""
         self.ann.leave()
         self.ann.welcome = Welcome(session=self.ann.welcome.session, secret="guessed", version="1", node="n")
@@ -307,7 +307,7 @@ class MoveTests(MessageTestCase):
         self.all.settle(30.0)
         self.assertEqual([len(guest.take(kinds.LEFT)) for guest in (self.eve, self.bob)], [1, 1])
 
-    def test_a_member_leaves_meanwhile(self):
+    def test_migrating_watcher_sees_member_leave(self):
         """A watcher that moves hears who leaves the new node, also when its device is on another now."""
         phone = self.all.guest(2, "bob", device="phone")
         self.ask(phone, kinds.SUBSCRIBE, "room")
@@ -335,7 +335,7 @@ class MoveTests(MessageTestCase):
         told = [each for each in self.ann.arrived if each.kind in (kinds.JOINED, kinds.LEFT)]
         return {(each.kind, read(each, Member).user) for each in told}
 
-    def test_from_a_node_without_a_link(self):
+    def test_watcher_catches_up_after_leaving_unlinked_node(self):
         """A watcher learns at its new node what the old one could not know."""
         zoe = self.all.guest(3, "zoe")
         self.ask(zoe, kinds.SUBSCRIBE, "room")
@@ -350,7 +350,7 @@ class MoveTests(MessageTestCase):
         self.all.settle(0.1)
         self.assertEqual(self.changes(), {(kinds.JOINED, "eve"), (kinds.LEFT, "zoe")})
 
-    def test_told_on_its_way(self):
+    def test_watchers_list_includes_changes_during_migration(self):
         """What a watcher knows is the list where it was, and what its new node has told it since."""
         ann, bob, eve = map(Member, ("ann", "bob", "eve"))
         own = [write(kinds.JOINED, eve, 0, "room"), write(kinds.LEFT, ann, 0, "room"), write(kinds.JOINED, bob, 0, "x")]
@@ -368,7 +368,7 @@ class MoveTests(MessageTestCase):
         self.all.settle(15.0)
         self.assertEqual(self.changes(), {(kinds.LEFT, "eve")})
 
-    def test_groups(self):
+    def test_shared_subscription_delivers_once_during_migration(self):
         """Of a group each message goes to one member, before, meanwhile and after."""
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "$group.all.jobs")
         for number in range(300):
@@ -378,7 +378,7 @@ class MoveTests(MessageTestCase):
         self.all.settle(1.0)
         self.assertEqual(sorted(map(int, self.ann.bodies())), list(range(300)))
 
-    def test_acknowledged_publications(self):
+    def test_pending_publications_are_acknowledged_on_new_node(self):
         """What it published before it left is answered where it is, when it is stored."""
         self.cluster(config=Config(channels=(ChannelRule(pattern="kept.*", history=ChannelHistory(kind="durable")),)))
         ann, bob = Traveller(self.all, 1, "ann"), self.all.guest(2, "bob")
@@ -402,7 +402,7 @@ class MoveTests(MessageTestCase):
         self.assertEqual(phone.guest.goodbye().reason, kinds.REPLACED)
         self.assertFalse(phone.come(1).resumed)
 
-    def test_as_it_was(self):
+    def test_all_session_state_is_migrated(self):
         """All that is known of a session is known at its new node, too."""
         core = self.all.cores[1]
         permit = Permit(publish=("a.*",), subscribe=("**",), register=("**",))
@@ -467,7 +467,7 @@ class MoveTests(MessageTestCase):
             self.assertTrue(each.come(2).resumed)
             self.assertEqual(each.bodies(), [b"x"])
 
-    def test_sent_away(self):
+    def test_calls_wait_for_drained_session(self):
         """Whom its node sends away is waited for: what it was asked to answer, and what it is asked now."""
         self.ask(self.ann.guest, kinds.REGISTER, "work")
         calls = [self.bob.send(kinds.PULL, "work", b"1")]
@@ -483,7 +483,7 @@ class MoveTests(MessageTestCase):
         self.assertEqual([self.bob.answer(calls[0]).body, self.bob.answer(calls[1]).body], [b"!", b"!"])
         self.assertEqual(self.eve.answer(calls[2]).body, b"!")
 
-    def test_does_not_come_back(self):
+    def test_calls_fail_if_client_does_not_return(self):
         """Its callers hear so soon: what it was not asked yet was not done."""
         self.ask(self.ann.guest, kinds.REGISTER, "work")
         calls = [self.bob.send(kinds.PULL, "work", b"1")]
@@ -517,7 +517,7 @@ class MoveTests(MessageTestCase):
         lost = [self.bob.answer(each).get(kinds.ERROR_CODE) for each in calls]
         self.assertEqual(lost, [errors.ProviderLost.code] * 2)
 
-    def test_stops_alone(self):
+    def test_node_without_successor_stops_in_time(self):
         """Where nobody takes them it does not wait for ever, and without other nodes not at all."""
         self.ann.leave()
         self.all.transports[1].held.update((2, 3))
@@ -529,7 +529,7 @@ class MoveTests(MessageTestCase):
         self.all.part(1)
         self.assertEqual(self.successResultOf(moves(self.all.cores[1]).hand_over(2.0)), 1)
 
-    def test_all_stop(self):
+    def test_nodes_stopping_together_do_not_wait_forever(self):
         """Nor when the other nodes stop, too."""
         self.ann.leave()
         left = [moves(core).hand_over(5.0) for core in self.all.cores.values()]
@@ -550,7 +550,7 @@ class QueueTests(MessageTestCase):
         for body in bodies:
             self.assertEqual(self.ask(self.bob, kinds.PUSH, "job", body, queue="jobs").kind, kinds.REPLY)
 
-    def test_goes_on(self):
+    def test_consumer_keeps_its_messages(self):
         """What it holds it keeps, and may acknowledge; what comes goes where it is. Nobody else gets any of it."""
         self.ask(self.ann.guest, kinds.CONSUME, "jobs", credits=10)
         self.put(b"1", b"2")
@@ -567,7 +567,7 @@ class QueueTests(MessageTestCase):
         self.assertEqual(self.bob.take(kinds.PUSH), [])
         self.assertEqual([len(each.host._proxies) for each in self.queues.nodes.values()], [0, 2, 0])
 
-    def test_does_not_come_back(self):
+    def test_messages_return_if_consumer_does_not(self):
         """What it held goes to others in the end."""
         self.ask(self.ann.guest, kinds.CONSUME, "jobs")
         self.put(b"1")
@@ -649,14 +649,14 @@ class MqttTests(MessageTestCase):
         (found,) = self.disks[1].take()
         self.assertEqual((found.parts, found.messages), (before.parts, before.messages))
 
-    def test_begins_anew(self):
+    def test_clean_start_ends_remote_session(self):
         """With clean start the session that it had ends, wherever that is."""
         ann = self.connected(1, "ann", clean=False)
         self.assertEqual(self.connected(2, "ann", clean=True).welcome[1], 0)
         self.assertTrue(ann.ended)
         self.assertEqual(self.connected(3, "ann", clean=False).welcome[1], 0)
 
-    def test_answered_after_the_move(self):
+    def test_pending_qos2_is_acknowledged_on_new_node(self):
         """A message of QoS 2 that was under way to a store is acknowledged at the new node, and delivered once."""
         receiver = self.connected(3, "r")
         self.said(receiver, subscribe(1, "disk/t"))

@@ -36,13 +36,13 @@ class StaleHelloTests(SynchronousTestCase):
         self.assertIsNone(self.ann.guest.peer.closed)
         self.assertEqual([each.kind for each in guest.got], [kinds.GOODBYE])
 
-    def test_closed_connection(self):
+    def test_hello_on_closed_connection_is_ignored(self):
         """A hello on a closed connection neither takes nor replaces the session, on any node."""
         for node in (1, 2):
             for resumes in (True, False):
                 self.assert_rejected(self.hello(node, closed=True, resumes=resumes))
 
-    def test_closed_during_the_lookup(self):
+    def test_connection_closed_during_lookup_gets_no_session(self):
         """A connection that closes while the node is waiting to request the session does not get it."""
         arriving = self.all.cores[2].hub.migrations.arriving
         arriving[self.ann.welcome.session] = object()
@@ -69,15 +69,15 @@ class StaleHelloTests(SynchronousTestCase):
         self.assertIsNone(self.ann.guest.peer.closed)
         self.assertEqual([len(core.hub.sessions) for core in self.all.cores.values()], [1, 0, 0])
 
-    def test_delayed_takeover_request(self):
+    def test_delayed_takeover_request_is_challenged(self):
         """A takeover request from a stalled link is challenged, and is not repeated."""
         self.delayed(resumes=True)
 
-    def test_delayed_device_claim(self):
+    def test_delayed_device_claim_ends_abandoned_session(self):
         """A device claim from a stalled link ends the abandoned new session instead of the connected one."""
         self.delayed(resumes=False)
 
-    def test_older_count(self):
+    def test_hello_with_older_count_is_rejected(self):
         """A hello that reports fewer frames than the client has acknowledged is rejected."""
         self.ann.guest.send(kinds.SUBSCRIBE, "room")
         self.all.settle()
@@ -87,7 +87,7 @@ class StaleHelloTests(SynchronousTestCase):
             self.assert_rejected(guest)
             self.assertTrue(guest.goodbye().reconnect)
 
-    def test_after_a_pause(self):
+    def test_paused_node_asks_for_new_hello(self):
         """A node that was paused asks for a new hello, and accepts one shortly afterwards."""
         self.all.clock.advance(3.0)
         for resumes in (True, False):
@@ -112,7 +112,7 @@ class StaleHelloTests(SynchronousTestCase):
 
 
 class HangUpTests(SynchronousTestCase):
-    def test_close_after_unread_data(self):
+    def test_close_is_detected_despite_unread_data(self):
         """A close is detected although the data before it has not been read."""
         client, server = socket.socketpair()
         self.addCleanup(server.close)

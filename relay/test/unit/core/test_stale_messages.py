@@ -50,7 +50,7 @@ class Down(SynchronousTestCase):
         self.assertEqual(self.device.received, session.sent)
         self.assertTrue(self.device.break_and_resume(True).resumed)
 
-    def test_only_the_newest_of_a_key(self) -> None:
+    def test_only_newest_of_each_key_is_resent(self) -> None:
         """Of 99 states one arrives; what has no key, and another key, arrives too."""
 
         def meanwhile() -> None:
@@ -66,7 +66,7 @@ class Down(SynchronousTestCase):
         self.assertEqual((self.bodies(), skipped), ([b"first", b"between", b"98", b"b"], 98))
         self.in_step()
 
-    def test_past_its_time(self) -> None:
+    def test_expired_message_is_dropped(self) -> None:
         """What is over its ``ttl_ms`` is left out; an older one with more time does not take its place."""
 
         def meanwhile() -> None:
@@ -160,7 +160,7 @@ class Up(SynchronousTestCase):
         found = [each.get(kinds.SKIPPED) if each.kind == kinds.PONG else each.body for each in messages]
         return [each for each, message in zip(found, messages, strict=True) if message.kind != kinds.HELLO and each]
 
-    def test_sent_before(self) -> None:
+    def test_stale_unreceived_messages_are_not_resent(self) -> None:
         """Of what the server had not got: late input and replaced states are left out and counted."""
         bench = Bench().start()
         for body, flags, ttl_ms in ((b"1", kinds.LATEST, 0), (b"2", 0, 50), (b"3", 0, 0), (b"4", kinds.LATEST, 0)):
@@ -172,7 +172,7 @@ class Up(SynchronousTestCase):
         bench.say(Message(kinds.PONG, fields={kinds.RECEIVED: 4}))
         self.assertTrue(bench.core.outbound.idle)
 
-    def test_waited_for_the_connection(self) -> None:
+    def test_stale_queued_messages_are_not_sent(self) -> None:
         """What was told while there was none goes out once, without what is worth nothing; also in another session."""
         for welcome in ({"resumed": True, "session": "s1"}, {}):
             bench = Bench().start()
@@ -185,7 +185,7 @@ class Up(SynchronousTestCase):
             bench.come_back(**welcome)
             self.assertEqual(self.sent(bench), [b"4", b"plain"])
 
-    def test_the_server_counts(self) -> None:
+    def test_server_count_matches_client_after_resume(self) -> None:
         """Its count after such a resume is the client's."""
         core = Core()
         device = Device(core, "device")

@@ -32,7 +32,7 @@ class StalledTests(RaceTestCase):
         waiting = self.all.options.queue_bytes_max * 2 // 3
         return mock.patch.object(self.all.transports[node], "waiting_bytes", lambda *_: waiting)
 
-    def test_list_comes_late(self):
+    def test_late_member_list_is_reported_as_joins(self):
         """Members whose node has not answered in time are told of when it does."""
         self.ask(self.bob, kinds.SUBSCRIBE, "room")
         self.ask(self.eve, kinds.SUBSCRIBE, "room", WATCHED)
@@ -46,7 +46,7 @@ class StalledTests(RaceTestCase):
         self.all.settle(1.0)
         self.assertEqual(self.sees(self.eve), {"bob", "eve"})
 
-    def test_forgotten_before_the_list(self):
+    def test_lost_nodes_members_are_not_listed(self):
         """The members of a lost node are not in a list that is written behind their ``left``."""
         self.ask(self.bob, kinds.SUBSCRIBE, "room")
         self.ask(self.all.guest(3, "tom"), kinds.SUBSCRIBE, "room", WATCHED)
@@ -57,7 +57,7 @@ class StalledTests(RaceTestCase):
         self.all.settle(0.2)
         self.assertEqual(self.sees(self.eve), {"eve", "tom"})
 
-    def test_member_is_heard_of_late(self):
+    def test_members_of_unexpected_node_are_reported(self):
         """Likewise those whose node was not known to have any."""
         release = self.hold(2, 3)
         self.bob.send(kinds.SUBSCRIBE, "room")
@@ -67,7 +67,7 @@ class StalledTests(RaceTestCase):
         self.all.settle(1.0)
         self.assertEqual(self.sees(self.eve), {"bob", "eve"})
 
-    def test_member_behind_a_crowded_link(self):
+    def test_watcher_is_confirmed_only_with_member_state(self):
         """Its node says that it has heard of the watcher only when it can say what it has, too."""
         with self.crowd(2):
             self.bob.send(kinds.SUBSCRIBE, "room")
@@ -76,7 +76,7 @@ class StalledTests(RaceTestCase):
         self.all.settle(1.0)
         self.assertEqual(self.sees(self.eve), {"bob", "eve"})
 
-    def test_back_over_a_crowded_link(self):
+    def test_session_is_released_only_when_locatable(self):
         """A node lets a session go only when it knows where to find it."""
         self.all.kill(3)
         self.assertTrue(self.ann.go(2).resumed)
@@ -94,7 +94,7 @@ class StalledTests(RaceTestCase):
         self.all.settle(2.0)
         self.assertEqual(self.resumed(guest), [True])
 
-    def test_called_behind_a_crowded_link(self):
+    def test_call_follows_session_despite_congested_link(self):
         """A call follows a session that has gone home, though its last node could not yet say that it has left."""
         self.assertTrue(self.ann.go(2).resumed)
         with self.crowd(2):
@@ -130,7 +130,7 @@ class StalledTests(RaceTestCase):
         self.all.settle(2.0)
         self.assertEqual((self.resumed(later), later.peer.closed), ([True], None))
 
-    def test_new_life_of_the_new_node(self):
+    def test_old_node_is_asked_after_new_node_restarts(self):
         """It has died while it took the session, and could not yet say what it has now: the old node is asked."""
         self.ann.leave()
         release = self.hold(3, 1)
@@ -145,7 +145,7 @@ class StalledTests(RaceTestCase):
         self.all.settle(1.0)
         self.assertEqual(self.resumed(guest), [True])
 
-    def test_registers_and_moves(self):
+    def test_migration_waits_for_registration_reply(self):
         """It leaves behind the answer: one that followed it would be lost with the link."""
         with self.crowd(3):
             self.eve.send(kinds.SUBSCRIBE, "room")
@@ -172,7 +172,7 @@ class StalledTests(RaceTestCase):
         self.assertEqual(self.sees(self.bob), {"bob"})
         self.assertEqual(self.bob.answer(seq).get(kinds.OUTCOME), "not_done")
 
-    def test_arrives_unheard(self):
+    def test_watcher_keeps_member_despite_lost_arrival(self):
         """Who watches at its old node goes on to see it, though that node never hears that it has arrived."""
         tom = self.all.guest(1, "tom")
         self.ask(self.ann.guest, kinds.SUBSCRIBE, "room")

@@ -57,7 +57,7 @@ class RouteTests(PullTestCase):
         self.all.settle()
         self.assertIsNone(self.code(self.bind(providers[0], "b")))
 
-    def test_away_and_moved(self):
+    def test_binding_survives_disconnect_and_migration(self):
         """No other provider gets the calls while it is away; key and labels go with its session to another node."""
         other, room = self.provider(1, **SHARED), Guest(self.all.cores[2])
         room.send(kinds.HELLO, "", {"features": ["resume"]}, seq=0)
@@ -74,7 +74,7 @@ class RouteTests(PullTestCase):
         self.assertEqual(self.asked([other, back], ordering_key="42"), [0, 12])
         self.assertEqual(self.asked([other, back], label="new"), [0, 12])
 
-    def test_at_the_same_moment(self):
+    def test_one_of_simultaneous_claims_wins(self):
         """Of those on different nodes that want a key, or to be the single provider, one gets it."""
         providers = [self.provider(node, **SHARED) for node in (1, 2, 3)]
         route = {"procedure": "add", "key": "42"}

@@ -133,7 +133,7 @@ class Restarts(SynchronousTestCase):
         self.disk = Disk()
         verifyObject(ISessionStore, self.disk)
 
-    def test_everything_is_there(self) -> None:
+    def test_session_state_survives_restart(self) -> None:
         """Subscriptions, what waits, and the numbers of what is under way; messages go on to come for who is away."""
         node = Node(self.disk)
         ann = node.client()
@@ -158,7 +158,7 @@ class Restarts(SynchronousTestCase):
         third.core.clock.advance(0)
         self.assertEqual(self.disk.sessions, {})
 
-    def test_answers_behind_events(self) -> None:
+    def test_events_are_not_mistaken_for_unstored_replies(self) -> None:
         """Answers are not stored; what comes after the restart is not taken for them."""
         node = Node(self.disk)
         ann = node.client()
@@ -169,7 +169,7 @@ class Restarts(SynchronousTestCase):
         again.core.guest("eve").send(kinds.PUBLISH, "a", b"two")
         self.assertEqual(again.said(again.client()), ["hello known", "event 1 a one", "event 2 a two"])
 
-    def test_the_clock_goes_on(self) -> None:
+    def test_session_expires_while_node_is_down(self) -> None:
         """A session ends when its time is over, also while the node is down."""
         node = Node(self.disk)
         ann = node.client()
@@ -188,7 +188,7 @@ class Restarts(SynchronousTestCase):
         self.disk.sessions[found.number] = msgspec.structs.replace(found, ends_ms=1)
         self.assertEqual((Node(self.disk).core.hub.sessions, self.disk.sessions), ({}, {}))
 
-    def test_clock_behind(self) -> None:
+    def test_wrong_clock_does_not_extend_session(self) -> None:
         """A machine that starts without the right time does not keep a session for longer than it asked for."""
         node = Node(self.disk)
         ann = node.client()
@@ -202,7 +202,7 @@ class Restarts(SynchronousTestCase):
         again.core.clock.advance(0)
         self.assertEqual((again.core.hub.sessions, self.disk.sessions), ({}, {}))
 
-    def test_no_form_for_the_disk(self) -> None:
+    def test_unstorable_message_is_still_delivered(self) -> None:
         """A message that cannot be stored comes all the same, and costs neither those behind it nor other sessions."""
         node = Node(self.disk)
         limits = CoreLimits(metadata_bytes_max=100_000)
@@ -216,7 +216,7 @@ class Restarts(SynchronousTestCase):
         self.assertEqual([node.said(ann), node.said(bob)], [["event 1 a one", "event 2 a two"]] * 2)
         self.assertEqual([len(each.messages) for each in self.disk.sessions.values()], [1, 1])
 
-    def test_groups_and_wills(self) -> None:
+    def test_shared_subscriptions_and_wills_survive_restart(self) -> None:
         """It is in its groups again, and what it has left is published when its client does not come back in time."""
         node = Node(self.disk)
         ann = node.client()
@@ -240,7 +240,7 @@ class Restarts(SynchronousTestCase):
         last.core.pass_time(60)
         self.assertEqual(eve.take(kinds.EVENT), [])
 
-    def test_not_there_in_the_eyes_of_others(self) -> None:
+    def test_stored_session_is_offline_in_presence(self) -> None:
         """Who does not come back like others has left: not in lists, its user offline; until it is back."""
         node = Node(self.disk)
         eve = node.core.guest("eve")
@@ -262,7 +262,7 @@ class Restarts(SynchronousTestCase):
         again.client()
         self.assertEqual([each.kind for each in eve.take()], [kinds.JOINED])
 
-    def test_nothing_is_heard_before(self) -> None:
+    def test_nothing_is_sent_before_it_is_stored(self) -> None:
         """Neither the subscriber nor the publisher hears of what is not stored yet."""
         node = Node(self.disk)
         ann, bob = node.client(), node.client("pad", "bob")
@@ -363,7 +363,7 @@ class Limits(SynchronousTestCase):
         node = Node(disk, away_s_min=AWAY_S + 1)
         self.assertEqual((node.said(node.client()), disk.sessions), (["hello new"], {}))
 
-    def test_full_disk(self) -> None:
+    def test_sessions_are_stored_once_disk_has_space(self) -> None:
         """The clients go on; all of it is stored with the next change when there is room."""
         node = Node(self.disk)
         ann = node.client()

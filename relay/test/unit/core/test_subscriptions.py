@@ -53,7 +53,7 @@ class Groups(SynchronousTestCase):
                 [b"0", b"1", b"2", b"3"], [None] * 4
             ))  # fmt: skip
 
-    def test_who_is_away(self) -> None:
+    def test_disconnected_and_slow_members_are_skipped(self) -> None:
         """Members who are away or slow are passed over; what was certainly not sent to one that ends goes to others."""
         core = Core()
         ann, one, two = core.guest("ann"), core.guest("one", features=("resume",)), core.guest("two")
@@ -90,7 +90,7 @@ class Groups(SynchronousTestCase):
         answers = [ann.answer(ann.send(kinds.SUBSCRIBE, f"$group.g.a.{number}")).kind for number in (1, 1, 2, 3)]
         self.assertEqual(answers, [kinds.REPLY] * 3 + [kinds.ERROR])
 
-    def test_many_nodes(self) -> None:
+    def test_one_member_in_cluster_gets_each_message(self) -> None:
         """One member of the whole cluster gets each, and every node's members get some."""
         cluster = MessageCluster(3)
         ann = cluster.guest(1, "ann")
@@ -116,7 +116,7 @@ class Groups(SynchronousTestCase):
 class LastValuesOfNodes(SynchronousTestCase):
     """Last values in a cluster."""
 
-    def test_every_node(self) -> None:
+    def test_last_values_are_available_on_every_node(self) -> None:
         """Whoever asks any node gets what was published on another, also where nobody had subscribed."""
         cluster = MessageCluster(3, Config(last_values=LastValues(kind="memory")))
         ann, bob = cluster.guest(1, "ann"), cluster.guest(2, "bob")
@@ -132,7 +132,7 @@ class LastValuesOfNodes(SynchronousTestCase):
 class SkipOwn(SynchronousTestCase):
     """``skip_own``."""
 
-    def test_skip_own(self) -> None:
+    def test_skip_own_omits_own_publications(self) -> None:
         """Live, from the history and as last values: others' publications only; a plain subscription gets them all."""
         core = Core(Config(channels=RULES))
         ann, bob = core.guest("ann"), core.guest("bob")
@@ -235,7 +235,7 @@ class Wills(SynchronousTestCase):
             self.core.pass_time(40)
             self.assertEqual(bodies(self.eve), [], more)
 
-    def test_not_lost(self) -> None:
+    def test_goodbye_or_cancellation_suppresses_will(self) -> None:
         """Not after a goodbye, nor when it was taken back; a goodbye that asks to come back is none."""
         for goodbye, published in ((Goodbye(kinds.NORMAL), []), (Goodbye(kinds.NORMAL, reconnect=True), [b"ann"])):
             ann = self.left()

@@ -74,7 +74,7 @@ class CableTests(FramedCase):
         self.said(self.door.connect(), CONNECT)
         self.assertEqual(seen[-1].password, "")
 
-    def test_duplicate_login(self) -> None:
+    def test_duplicate_login_closes_old_connection(self) -> None:
         """The old connection is told and closed; the new one, and the user's other clients, get messages."""
         old, other, new = self.client("u7"), self.client("u7", "d"), self.client("u7")
         self.assertEqual((self.said(old), old.ended), (DUPLICATE, "half"))
@@ -91,7 +91,7 @@ class CableTests(FramedCase):
         self.core.pass_time(self.core.config.timing.heartbeat_s * 1.6)
         self.assertEqual(self.said(silent), PING)
 
-    def test_by_what_it_names(self) -> None:
+    def test_message_is_routed_by_its_target(self) -> None:
         """Without a table a message goes to its user, its channel, or its kind's procedure; others get it as it was."""
         self.provide("cable.0")
         self.native.send(kinds.SUBSCRIBE, "c1")
@@ -106,7 +106,7 @@ class CableTests(FramedCase):
         self.native.send(kinds.PUSH, "anything", b"hi", user="u7", metadata={"cable.1": "forged"})
         self.assertEqual(self.said(u7), TO_USER)
 
-    def test_by_kind(self) -> None:
+    def test_table_routes_messages_by_kind(self) -> None:
         """With a table the kind decides, and other kinds are dropped."""
         self.use(cable=Cable(kinds=(CableKind(kind=0, to="all"), CableKind(kind=1, to="user"))))
         ann, bob = self.client("ann"), self.client("bob")

@@ -28,7 +28,7 @@ class Numbers(SynchronousTestCase):
 
     @given(st.lists(st.one_of(st.booleans(), st.integers(0, 5), st.none()), max_size=60), st.integers(1, 4))
     @runs(300)
-    def test_nothing_lost_nothing_twice(self, steps: list[bool | int | None], under_way_max: int) -> None:
+    def test_frames_are_resent_until_acknowledged(self, steps: list[bool | int | None], under_way_max: int) -> None:
         """A frame that wants an acknowledgement is sent on every connection until it has one, in order, under one
         number, which no other frame has meanwhile; one that wants none is sent once. At most so many are under way."""
         window: InflightWindow[int] = InflightWindow(under_way_max, 5)
@@ -146,7 +146,7 @@ class Asked(SynchronousTestCase):
             wanted = f"listeners[0].protocols: relay cannot distinguish {names[0]} from {names[1]}" if names else ""
             self.assertEqual([each[: len(wanted)] for each in found], [wanted] if names else [], protocols)
 
-    def test_only_on_websocket(self) -> None:
+    def test_websocket_only_protocol_needs_websocket_listener(self) -> None:
         """A protocol without a form for streams needs a WebSocket on its listener."""
         for protocols, wrong in ((("pages",), True), (("pages", "relay"), True), (("pages", "websocket"), False)):
             listener = Listener(name="l", address="tcp:0:interface=127.0.0.1", protocols=protocols)
@@ -215,7 +215,7 @@ class Lines(SynchronousTestCase):
         line.write(b"6")
         self.assertEqual(b"".join(written), b"12345")
 
-    def test_a_mistake_costs_its_connection(self) -> None:
+    def test_dialect_bug_closes_only_its_connection(self) -> None:
         """What a machine raises is logged, and the connection ends as that of a slow client: its session can go on."""
         outbox, written, overflows = self.outbox()
         machine = self.scribe()

@@ -208,7 +208,7 @@ class ToyTests(SynchronousTestCase):
         self.assertEqual(bob.ended, "half")
         self.assertEqual(self.asked(ann, "subscribe 2 #"), ["ok 2"])
 
-    def test_sent_again(self) -> None:
+    def test_unacknowledged_events_are_resent(self) -> None:
         """Events are numbered for each receiver, and come again after a reconnect until they are acknowledged."""
         ann, bob = self.client(), self.client("pad", "bob")
         for each in (ann, bob):
@@ -232,7 +232,7 @@ class ToyTests(SynchronousTestCase):
         self.core.pass_time(31)
         self.assertEqual(self.said(self.client()), ["hello new"])
 
-    def test_nobody_in_particular(self) -> None:
+    def test_client_id_is_unique_among_anonymous_clients(self) -> None:
         """A client id is one session's also where nobody says who they are; devices of relay's own clients are not."""
         first, native = self.client(user=""), Guest(self.core)
         native.hello(device="phone")
@@ -241,7 +241,7 @@ class ToyTests(SynchronousTestCase):
         self.assertEqual((first.ended, native.peer.closed), ("half", None))
         self.assertEqual(len(self.core.hub.sessions), 2)
 
-    def test_slow_to_acknowledge(self) -> None:
+    def test_unacknowledged_events_are_limited(self) -> None:
         """At most so many events are unacknowledged; others wait for their turn. Too many end the connection, and the
         session goes on with the next one."""
         ann, publisher = self.client(), self.core.guest("eve")
@@ -267,7 +267,7 @@ class ToyTests(SynchronousTestCase):
             found += self.asked(ann, f"ack {number}")
         self.assertEqual([line[-1] for line in found], list("fghijk"))
 
-    def test_resumed_by_secret(self) -> None:
+    def test_session_resumes_by_secret(self) -> None:
         """As clients of relay's own protocol do; but those cannot take up this session, nor this dialect theirs."""
         native = Guest(self.core)
         theirs = native.hello(user="eve", features=["resume"])
@@ -359,7 +359,7 @@ class ToyTests(SynchronousTestCase):
         self.assertEqual(self.asked(ann, "answer 2 4"), ["asked 2 math/add 2 2"])
         self.assertEqual(native.answer(seq).body, b"4")
 
-    def test_on_a_websocket(self) -> None:
+    def test_dialect_works_over_websocket(self) -> None:
         """By its subprotocol on the listener's path, or on its own path without one; each line is a message."""
         for path, subprotocol in (("/ws", "toy.1"), ("/toy", ""), ("/toy", "toy.1")):
             transport = self.door.connect()
@@ -374,7 +374,7 @@ class ToyTests(SynchronousTestCase):
         refused.feed(request_head("/ws", "toy.2"))
         self.assertIn(b"toy.1", refused.take())
 
-    def test_over_kcp(self) -> None:
+    def test_dialect_works_over_kcp(self) -> None:
         """Whatever carries a stream carries it."""
         world = World()
         world.listener_context.use(msgspec.structs.replace(world.listener_context.listener, protocols=("toy",)))
@@ -412,7 +412,7 @@ class ToyTests(SynchronousTestCase):
         self.core.pass_time(1000)
         self.assertEqual(transport.ended, "")
 
-    def test_known_everywhere(self) -> None:
+    def test_dialect_is_known_to_config_and_metrics(self) -> None:
         """Configuration and metrics know it by its row."""
         self.client()
         self.assertEqual([each.peer.dialect for each in self.core.gate.connections], ["toy"])

@@ -46,7 +46,7 @@ class DueTests(FramedCase):
             call = self.reply(body)
             self.assertEqual((call.name, call.body, self.said(client)), (name, body, frame))
 
-    def test_same_seq_twice(self) -> None:
+    def test_repeated_seq_gets_two_replies(self) -> None:
         """Two frames with one seq get two answers."""
         self.provide("due.1")
         client = self.door.connect()
@@ -90,7 +90,7 @@ class DueTests(FramedCase):
         self.assertEqual(self.said(client), EMPTY + HELLO)
         self.assert_logged("'news' has no route")
 
-    def test_no_answer(self) -> None:
+    def test_unroutable_frames_are_only_logged(self) -> None:
         """Frames that are empty, short or for nobody cost nothing but a line in the log; nor can a client be called."""
         client = self.door.connect()
         self.assertEqual(self.said(client, bytes(4), SHORT, HELLO, HEARTBEAT), HEARTBEAT)

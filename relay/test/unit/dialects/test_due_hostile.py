@@ -13,7 +13,7 @@ class NodeTests(LinkedCase):
 
     role = "node"
 
-    def test_large_frame(self) -> None:
+    def test_oversized_frame_is_dropped(self) -> None:
         """It is dropped, in whichever pieces it comes, and the next one is served."""
         self.join(Limits(frame_bytes_max=2000))
         self.provide("due.1")
@@ -25,7 +25,7 @@ class NodeTests(LinkedCase):
             self.assertEqual((self.theirs.ended, self.reply().body), ("", b"hi"))
         self.assert_logged("limits.frame_bytes_max")
 
-    def test_cid_again(self) -> None:
+    def test_reused_cid_gets_new_session(self) -> None:
         """After a gate's restart a new client does not get the session of the one that had its cid."""
         self.ask(link.TRIGGER, link.CONNECTED, 3)
         old = self.core.hub.sessions[self.session()]
@@ -39,7 +39,7 @@ class GateTests(LinkedCase):
 
     role = "gate"
 
-    def test_node_never_reads(self) -> None:
+    def test_link_to_removed_node_ends_even_if_unread(self) -> None:
         """The link to one that has left the registry ends, also when it does not take the last bytes."""
         self.door.connect()
         self.heard()

@@ -90,7 +90,7 @@ class FabricaTests(FramedCase):
         self.assertEqual(self.said(client), example(2, 5, b"Hello Bob!") + example(2, 0, b"news"))
         self.assert_logged("'other' is not a packet name")
 
-    def test_login_decides(self) -> None:
+    def test_failed_or_skipped_login_closes_connection(self) -> None:
         """An error ends the connection, and so does a pack that does not wait for the answer."""
         self.provide("fabrica.**")
         refused, hasty = self.door.connect(), self.door.connect()

@@ -192,7 +192,7 @@ class Peers(FramedCase):
         self.core.guest("bob").send(kinds.PUSH, "push.status", "x", session=list(self.core.hub.sessions)[-2])
         self.assertEqual(self.said(new), STATUS)
 
-    def test_packed_too_well(self) -> None:
+    def test_decompression_bomb_fails_only_its_message(self) -> None:
         """A small frame does not make the node unpack a large one. Only that message fails."""
         large = b"a" * 500_000
         for options, version in ((Teleport(), V3), (Teleport(), V6), (Teleport(protocol="json"), frames.JSON)):
@@ -234,7 +234,7 @@ class Peers(FramedCase):
         packed = frames.write(frames.JSON, Frame(CALL, b"2", "/a", JSON, b"[]", pipe=b"mg"))
         self.assert_parses(lambda: (JSON_CALL, packed), b"\xff" * 4)
 
-    def test_channels_and_users(self) -> None:
+    def test_routes_and_metadata_address_channels_and_users(self) -> None:
         """By routes and metadata of relay's own."""
         client = self.door.connect()
         self.assertIsNone(read(self.said(client, call("/relay/subscribe", b"null", channel="room.*"))).status)
@@ -243,7 +243,7 @@ class Peers(FramedCase):
         self.said(client, call("/note", b"[2]", PUSH, user="eve"))
         self.assertEqual([(each.name, each.body) for each in self.native.take(kinds.PUSH)], [("note", b"[2]")])
 
-    def test_peers_that_serve(self) -> None:
+    def test_peers_can_provide_procedures(self) -> None:
         """A procedure that the listener names is called at its peers; their errors are relay's."""
         self.use(teleport=Teleport(provides=("Math.*",), naming="rpc"))
         client = self.door.connect()

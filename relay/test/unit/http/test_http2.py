@@ -230,7 +230,7 @@ class Http2Tests(SynchronousTestCase):
         self.assertEqual(len(logged), 1)
         self.flushLoggedErrors(ZeroDivisionError)
 
-    def test_not_grpc(self):
+    def test_non_grpc_request_is_pointed_to_pages(self):
         """Who speaks HTTP/2 for pages is told where they are."""
         self.answers[1] = Answer()
         self.client.send_headers(1, [(":method", "GET"), (":path", "/"), *HEAD[1:3]], end_stream=True)
@@ -349,7 +349,7 @@ class Http2Tests(SynchronousTestCase):
 
     # --- flow control -------------------------------------------------------------------------------------------------
 
-    def test_slow_reader(self):
+    def test_slow_reader_pauses_only_its_call(self):
         """A function is asked for no more than the client takes and some; then it goes on. Other calls do, too."""
         self.open(manual=True)
         self.client.increment_flow_control_window(10 * WINDOW_BYTES)
@@ -366,7 +366,7 @@ class Http2Tests(SynchronousTestCase):
         self.pass_time(3 * CHECK_INTERVAL_S)
         self.assertEqual((answer.reset, self.cancelled), (ErrorCodes.CANCEL, 1), "who takes nothing wants nothing")
 
-    def test_blocked_transport(self):
+    def test_blocked_transport_pauses_reads_and_writes(self):
         """While the socket takes nothing, nothing is written and nothing read; then all of it comes."""
         producer = self.transport.producer
         producer.pauseProducing()
@@ -384,7 +384,7 @@ class Http2Tests(SynchronousTestCase):
         self.exchange()
         self.assertEqual(late.status, status.DEADLINE_EXCEEDED)
 
-    def test_window_of_settings(self):
+    def test_settings_change_all_windows(self):
         """A client may change all windows at once."""
         self.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 10})
         answer = self.ask("/echo", framed(bytes(100)))
@@ -394,7 +394,7 @@ class Http2Tests(SynchronousTestCase):
 
     # --- limits -------------------------------------------------------------------------------------------------------
 
-    def test_calls_max(self):
+    def test_concurrent_calls_are_limited(self):
         """The client is told how many calls it may have; further calls are refused."""
         self.open(calls_max=2)
         self.assertEqual(self.client.remote_settings.max_concurrent_streams, 2)
@@ -405,7 +405,7 @@ class Http2Tests(SynchronousTestCase):
         self.open(calls_max=1)
         self.assertEqual(self.ask("/echo", framed(bytes(BYTES_MAX))).status, 0)
 
-    def test_bodies_max(self):
+    def test_unfinished_request_bodies_are_limited(self):
         """What unfinished requests of one client take together is bounded; the oldest goes on, then the others."""
         self.patch(connections, "BODIES_BYTES_MAX", 0)
         self.ask("/echo", framed(bytes(BYTES_MAX))[:100_000], end=False)
@@ -415,7 +415,7 @@ class Http2Tests(SynchronousTestCase):
         self.exchange()
         self.assertEqual(self.client.local_flow_control_window(3), WINDOW_BYTES)
 
-    def test_headers_max(self):
+    def test_oversized_headers_close_connection(self):
         """Metadata that is too large ends the connection; so does a little that unpacks to much."""
         for value in ("a" * 3000, "b" * 900):
             self.open(headers_bytes_max=1000)
@@ -423,7 +423,7 @@ class Http2Tests(SynchronousTestCase):
             self.ask("/echo", x=value, y=value)
             self.assertEqual(self.transport.ended, "lost")
 
-    def test_idle_frames(self):
+    def test_useless_frames_are_counted(self):
         """Frames that only make work are counted; those between answers are not."""
         self.open(idle_frames_max=50)
         for _ in range(10):
@@ -454,14 +454,14 @@ class Http2Tests(SynchronousTestCase):
         assert self.gone is not None
         self.assertEqual((self.gone.error_code, self.transport.gone), (ErrorCodes.NO_ERROR, True))
 
-    def test_idle_and_gone(self):
+    def test_unconfirmed_idle_close_is_aborted(self):
         """One that never confirms the end, as TLS waits for, is cut off."""
         self.open(idle_s=CHECK_INTERVAL_S)
         for _ in range(int(2.5 * CHECK_INTERVAL_S / 0.05)):
             self.clock.advance(0.05)
         self.assertEqual(self.transport.ended, "aborted")
 
-    def test_garbage(self):
+    def test_garbage_closes_only_its_connection(self):
         """Whatever comes after the preface costs that connection, and no more than a line of the log."""
         chance = random.Random(7)
         self.ask("/echo")

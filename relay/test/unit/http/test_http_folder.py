@@ -50,7 +50,7 @@ class FolderTests(SynchronousTestCase):
         (self.root / "index.html").write_text("new")
         self.assertTrue(self.get("/", known).endswith("\nnew"))
 
-    def test_not_served(self):
+    def test_hidden_and_outside_files_are_not_served(self):
         """Nothing outside, nothing hidden, no list."""
         beside = f"/{self.root.parent}/secret"
         for path in (

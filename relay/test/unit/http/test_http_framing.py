@@ -95,7 +95,7 @@ class FramingTests(SynchronousTestCase):
     )  # fmt: skip
     @example(b"5\r\nhello\r\n0\r\n\r\n", [])
     @example(b"1\n\nx\r\n0\r\n\r\n", [])
-    def test_never_more_than_others(self, data, cuts):
+    def test_accepted_bodies_match_llhttp(self, data, cuts):
         """Whatever is taken for a whole body here is the same body for llhttp: no request hides in the difference."""
         framing = ChunkedFraming()
         try:

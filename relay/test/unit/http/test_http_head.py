@@ -66,7 +66,7 @@ class HeadTests(SynchronousTestCase):
         self.assertEqual(head(b"GET / HTTP/1.0", host=b"").headers, [])
         self.assertEqual(self.refusal(b"GET / HTTP/1.0", host=HOST * 2), 400)
 
-    def test_absolute_form(self):
+    def test_absolute_url_overrides_host_header(self):
         """A URL as target, as proxies send it: its host counts, whatever the Host header says."""
         for target, path, host in (
             (b"http://a.example/x?y", "/x", b"a.example"),
@@ -78,7 +78,7 @@ class HeadTests(SynchronousTestCase):
         for target in (b"http://u:p@a.example/", b"http:///x", b"ftp://a/", b"a.example/", b"*", b"/x#y", b"http://a/#"):
             self.assertEqual(self.refusal(b"GET " + target + b" HTTP/1.1"), 400, target)
 
-    def test_other_forms(self):
+    def test_asterisk_and_authority_targets_need_their_method(self):
         """``*`` is for OPTIONS, a host and port for CONNECT."""
         self.assertEqual(head(b"OPTIONS * HTTP/1.1").path, "*")
         self.assertEqual(head(b"CONNECT a.example:443 HTTP/1.1").target, "a.example:443")
@@ -116,7 +116,7 @@ class HeadTests(SynchronousTestCase):
             self.assertIn(self.refusal(b"POST / HTTP/1.1", fields), statuses, fields)
         self.assertEqual(self.refusal(b"POST / HTTP/1.0", b"Transfer-Encoding: chunked\r\n"), 400)
 
-    def test_length_with_upgrade(self):
+    def test_unknown_upgrade_does_not_hide_body(self):
         """An upgrade that nobody here knows does not hide the body (httptools issue 124: Java's clients send h2c)."""
         found = head(fields=b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nContent-Length: 5\r\n")
         self.assertEqual((found.length, found.keep), (5, True))

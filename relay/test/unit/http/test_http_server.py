@@ -79,7 +79,7 @@ class RequestTests(SynchronousTestCase):
 
     @settings(max_examples=200, deadline=None)
     @given(st.lists(st.integers(0, len(CONVERSATION)), max_size=10))
-    def test_any_pieces(self, cuts):
+    def test_requests_are_independent_of_chunking(self, cuts):
         """However the bytes are cut, the same requests are answered, in order."""
         talk = Talk(MIRROR, Route("GET", "/", saying(b"page")))
         places = [0, *sorted(cuts), len(self.CONVERSATION)]
@@ -115,7 +115,7 @@ class RequestTests(SynchronousTestCase):
         self.assertEqual(self.flushLoggedErrors(), [])
         self.assertNotEqual(talk.transport.ended, "aborted")
 
-    def test_bare_line_feeds(self):
+    def test_bare_line_feeds_are_rejected(self):
         """Who ends lines with LF alone is told so, and does not wait for ever."""
         (answer,) = Talk().ask(b"GET / HTTP/1.1\nHost: x\n\n")
         self.assertEqual((answer.status, answer.body), (400, b"request lines must end with CR LF\n"))
@@ -132,21 +132,21 @@ class RequestTests(SynchronousTestCase):
             (answer,) = talk.ask(head % (path, length))
             self.assertEqual((answer.status, answer.headers[b"connection"]), (status, b"close"))
 
-    def test_too_large_in_chunks(self):
+    def test_oversized_chunked_body_is_refused(self):
         """A body whose length nobody announced is refused as soon as it is too large."""
         talk = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_bytes_max=1000)))
         (answer,) = talk.ask(POST + chunked(b"x" * 600, b"y" * 401))
         self.assertEqual(answer.status, 413)
         self.assertIn(b"1000", answer.body)
 
-    def test_broken_chunks(self):
+    def test_malformed_chunks_are_refused(self):
         """A body that breaks the rules half-way is refused, and what follows is no request."""
         talk = Talk(MIRROR)
         talk.ask(POST + b"Transfer-Encoding: chunked\r\n\r\n5\r\nhel")
         (answer,) = talk.ask(b"lo!!\r\n0\r\n\r\n" + GET)
         self.assertEqual((answer.status, answer.headers[b"connection"]), (400, b"close"))
 
-    def test_unread_body(self):
+    def test_response_arrives_despite_unread_body(self):
         """A function may answer without the body; when that is still coming, the client reads the answer all the
         same: our half is closed, and the rest is forgotten, up to a limit."""
         talk = Talk(Route("POST", "/", saying(b"done"), RouteLimits(body_bytes_max=10**9)))
@@ -157,7 +157,7 @@ class RequestTests(SynchronousTestCase):
         talk.transport.feed(b"x")
         self.assertEqual(talk.transport.ended, "aborted")
 
-    def test_streamed_in(self):
+    def test_request_body_is_streamed_with_backpressure(self):
         """A body larger than memory would like comes in pieces, and no faster than it is taken."""
         steps: list[Deferred[None]] = []
         sizes: list[int] = []
@@ -182,7 +182,7 @@ class RequestTests(SynchronousTestCase):
             steps[-1].callback(None)
         self.assertEqual(talk.ask(b"")[0].body, b"1000000")
 
-    def test_request_values(self):
+    def test_invalid_json_body_gives_400_or_422(self):
         """A body as a struct: what is no JSON is 400, what is another type 422 with its place."""
 
         async def double(request: Request) -> Response:
@@ -201,7 +201,7 @@ class RequestTests(SynchronousTestCase):
 class AnswerTests(SynchronousTestCase):
     """What goes out."""
 
-    def test_streamed_out(self):
+    def test_response_is_streamed_with_backpressure(self):
         """An answer is asked for only while the client takes it; others have their turn, too."""
         source = Source(200)
 
@@ -239,7 +239,7 @@ class AnswerTests(SynchronousTestCase):
             talk.transport.feed(b"GET /?%b HTTP/1.1\r\nHost: x\r\n\r\n" % query)
             self.assertEqual((talk.transport.ended, len(self.flushLoggedErrors())), ("aborted", 1))
 
-    def test_broken_off(self):
+    def test_error_during_response_aborts_connection(self):
         """A mistake in the middle of an answer cuts the client off: it must not take a part for the whole."""
 
         async def give() -> AsyncGenerator[bytes, None]:
@@ -268,7 +268,7 @@ class AnswerTests(SynchronousTestCase):
         self.assertEqual((first.headers[b"content-length"], source.asked), (b"4", 0))
         self.assertEqual(second.headers[b"transfer-encoding"], b"chunked")
 
-    def test_no_header_more(self):
+    def test_line_break_cannot_inject_header(self):
         """A value with a line break is our mistake, and never another header."""
 
         async def split(request: Request) -> Response:
@@ -344,7 +344,7 @@ class AnswerTests(SynchronousTestCase):
 class TimeTests(SynchronousTestCase):
     """Everything that is waited for has an end."""
 
-    def test_slow_body(self):
+    def test_slow_body_gives_408(self):
         """A body that is not complete in time is answered with 408; bytes alone do not prolong it."""
         talk = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_s=3.0)))
         talk.transport.feed(POST + b"Content-Length: 100\r\n\r\n")
@@ -354,7 +354,7 @@ class TimeTests(SynchronousTestCase):
         (answer,) = talk.ask(b"")
         self.assertEqual(answer.status, 408)
 
-    def test_steady_body(self):
+    def test_steady_body_may_exceed_timeout(self):
         """Where a path wants it, a body may take as long as bytes keep coming."""
         talk = Talk(Route("POST", "/mirror", mirror, RouteLimits(body_s=None)), idle_s=3.0)
         talk.transport.feed(POST + b"Content-Length: 100\r\n\r\n")
@@ -365,7 +365,7 @@ class TimeTests(SynchronousTestCase):
         talk.pass_time(3)
         self.assertEqual(talk.ask(b"")[0].status, 408)
 
-    def test_late_answer(self):
+    def test_slow_handler_is_cancelled(self):
         """A function that takes too long is cancelled, and the client is told."""
         later = Later()
         talk = Talk(Route("GET", "/", later, RouteLimits(answer_s=3.0)))
@@ -377,7 +377,7 @@ class TimeTests(SynchronousTestCase):
         self.assertEqual((answer.status, answer.headers[b"connection"]), (503, b"close"))
         self.assertIsInstance(later.answers[0].result, type(None))
 
-    def test_client_gone(self):
+    def test_disconnect_cancels_handler(self):
         """When the client leaves, its function and its answer's source end; nothing is logged, and nothing is left."""
         source = Source(1, wait=Deferred())
         cancelled: list[bool] = []
@@ -400,7 +400,7 @@ class TimeTests(SynchronousTestCase):
             self.assertEqual((talk.ends, len(talk.wheel)), (1, 0))
         self.assertEqual((cancelled, source.closed, self.flushLoggedErrors()), ([True], True, []))
 
-    def test_nothing_left(self):
+    def test_closed_connection_has_no_reference_cycles(self):
         """A connection that has ended, and each request of it, is gone without the collector's help."""
 
         def alive() -> int:
@@ -439,7 +439,7 @@ class TimeTests(SynchronousTestCase):
         talk.pass_time(3.5)
         self.assertEqual((talk.transport.ended, talk.ends), ("aborted", 1))
 
-    def test_refused_and_still_there(self):
+    def test_rejected_client_that_stays_is_aborted(self):
         """One that was refused and does not let the connection close is cut off."""
         talk = Talk(idle_s=3.0)
         self.assertEqual(talk.status(b"nonsense\r\n\r\n"), 501)

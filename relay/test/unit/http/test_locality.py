@@ -94,12 +94,12 @@ class MachineTests(SynchronousTestCase):
 class ProxiesTests(SynchronousTestCase):
     """The address of a client behind trusted proxies."""
 
-    def test_nobody_is_trusted(self):
+    def test_no_proxy_is_trusted_by_default(self):
         """Without configuration a client's word for its address is worth nothing."""
         self.assertEqual(behind(Proxies(), "192.0.2.7"), "127.0.0.1")
         self.assertEqual(behind(CHAIN, "192.0.2.7", address="198.51.100.1"), "198.51.100.1")
 
-    def test_nearest_first(self):
+    def test_last_untrusted_address_is_the_client(self):
         """The last address that is no proxy's; what a client wrote before it is not believed."""
         for values, address in (
             (("192.0.2.7",), "192.0.2.7"),
@@ -113,12 +113,12 @@ class ProxiesTests(SynchronousTestCase):
         ):
             self.assertEqual(behind(CHAIN, *values), address, values)
 
-    def test_unix_socket(self):
+    def test_unix_socket_proxy_is_trusted_like_loopback(self):
         """A proxy that comes over a Unix socket is trusted as 127.0.0.1 is."""
         self.assertEqual(behind(CHAIN, "192.0.2.7", address=""), "192.0.2.7")
         self.assertEqual(behind(Proxies(trusted=("10.0.0.0/8",)), "192.0.2.7", address=""), "")
 
-    def test_what_is_no_address(self):
+    def test_unreadable_address_falls_back_to_proxy(self):
         """The nearest proxy that is known holds, when it says nothing that can be read."""
         for values in ((), ("",), ("unknown",), ("192.0.2.7, ",), ("192.0.2.7, _hidden",), ("fe80::1%eth0",)):
             self.assertEqual(behind(CHAIN, *values), "127.0.0.1", values)
@@ -143,7 +143,7 @@ class ProxiesTests(SynchronousTestCase):
         ):
             self.assertEqual(behind(rule, *values), address, values)
 
-    def test_the_other_header(self):
+    def test_unconfigured_header_is_not_trusted(self):
         """What the proxies do not write is the client's own."""
         headers = (HOST, (b"forwarded", b"for=6.6.6.6"), (b"x-forwarded-for", b"192.0.2.7"))
         self.assertEqual(ClientAddressResolver(CHAIN).client("127.0.0.1", headers), ClientAddress("192.0.2.7", False))
@@ -201,7 +201,7 @@ class ListenerTests(SynchronousTestCase):
                 transport.lose()
                 self.assertEqual((door.listener_context.open, door.listener_context.addresses.counts), (0, {}))
 
-    def test_unix_socket(self):
+    def test_proxy_on_unix_socket_is_not_local(self):
         """A proxy's Unix socket makes nobody local."""
         transport = self.opened(self.door(), {"X-Forwarded-For": "203.0.113.7"}, UNIXAddress(None))
         self.assertEqual((transport.protocol.peer.address, transport.protocol.peer.local), ("203.0.113.7", False))
@@ -232,7 +232,7 @@ class ListenerTests(SynchronousTestCase):
         ):
             self.assertEqual(self.get(self.door(), headers).split()[1], b"%d" % status, headers)
 
-    def test_pages_refuse_clients(self):
+    def test_denied_client_gets_no_page_through_proxy(self):
         """A client that may not connect gets no page through a trusted proxy, on a connection of others either."""
         door = self.door()
         door.gate.refuse["203.0.113.9"] = kinds.UNAUTHORIZED
@@ -249,7 +249,7 @@ class ListenerTests(SynchronousTestCase):
         door.listener_context.use(trusting)
         self.assertEqual(self.opened(door, {"X-Forwarded-For": "203.0.113.7"}).protocol.peer.address, "203.0.113.7")
 
-    def test_listed_pages(self):
+    def test_listed_origin_is_not_local(self):
         """A site in ``websocket.origins`` may connect; that does not put it on this machine."""
         listed = WebSocket(origins=("https://chat.example.org", "http://localhost:3000"))
         for origin, local in (("https://chat.example.org", False), ("http://localhost:3000", True)):

@@ -12,12 +12,12 @@ from relay.http.origin import allows, names_this_machine, same_host
 class OriginTests(SynchronousTestCase):
     """The Origin header against the Host header or a list."""
 
-    def test_no_origin(self):
+    def test_missing_origin_is_allowed(self):
         """Clients that are no browsers send none, and are let in whatever the list."""
         self.assertTrue(allows((), "", "relay.example"))
         self.assertTrue(allows(("https://other.example",), "", "relay.example"))
 
-    def test_same_host(self):
+    def test_origin_must_match_host_by_default(self):
         """Without a list: host and port have to be those of the request; a scheme's default port may be left out."""
         for origin, host, expected in (
             ("http://relay.example:8080", "relay.example:8080", True),
@@ -58,7 +58,7 @@ class OriginTests(SynchronousTestCase):
         """A single ``*`` lets every page in."""
         self.assertTrue(allows(("*",), "https://evil.example", "relay.example"))
 
-    def test_names_this_machine(self):
+    def test_only_localhost_and_literal_addresses_are_local(self):
         """Only localhost and literal addresses: a name of a site may have been made to resolve to this machine."""
         for host, expected in (
             ("localhost:8080", True), ("LOCALHOST", True), ("app.localhost:1", True), ("127.0.0.1:8080", True),
@@ -69,7 +69,7 @@ class OriginTests(SynchronousTestCase):
 
     @settings(max_examples=200, deadline=None)
     @given(st.text(max_size=30), st.text(max_size=30))
-    def test_any_text(self, origin, host):
+    def test_any_origin_text_gets_a_verdict(self, origin, host):
         """Any text has an answer, and an origin is the same host only when it ends with it."""
         if same_host(origin, host):
             self.assertTrue(origin.lower().removesuffix(":80").removesuffix(":443").endswith(

@@ -37,7 +37,7 @@ class RequestTests(ProxyCase):
         )  # fmt: skip
         self.assertRegex(known, rb"\A[0-9a-f]{32}\r\n\r\n\Z")
 
-    def test_trusted_proxy(self):
+    def test_trusted_proxys_client_address_is_used(self):
         """Its word for the client counts, who then has to be admitted."""
         lines = ("X-Forwarded-For: 1.1.1.1, 192.0.2.7", "X-Forwarded-Proto: https", "X-Request-Id: r1")
         self.get("/", *lines, address="10.9.9.9")
@@ -46,7 +46,7 @@ class RequestTests(ProxyCase):
             self.assertIn(line, head)
         self.assertEqual(status(self.get("/", "X-Forwarded-For: 192.0.2.66", address="10.9.9.9")), 403)
 
-    def test_no_smuggling(self):
+    def test_ambiguous_request_reaches_no_backend(self):
         """A request that could be read in two ways reaches no backend, nor does what stands behind it."""
         post, behind = b"POST / HTTP/1.1\r\nHost: h\r\n", b"GET /admin HTTP/1.1\r\nHost: h\r\n\r\n"
         for data, wanted in (
@@ -67,7 +67,7 @@ class RequestTests(ProxyCase):
         self.assertEqual(status(self.get("h:22", method="CONNECT")), 405)
         self.assertEqual(self.places[A].wires, [])
 
-    def test_wrong_chunk_later(self):
+    def test_malformed_chunk_aborts_backend_request(self):
         """The backend never sees the end of such a body, and its connection is not used again."""
         client = self.get("/", "Transfer-Encoding: chunked", method="POST")
         client.say(b"2;x=y\r\nab\r\n")
@@ -76,7 +76,7 @@ class RequestTests(ProxyCase):
         client.say(b"1\r\nab\r\n0\r\n\r\n")
         self.assertEqual((status(client), wire.take(), wire.disconnected), (400, b"", True))
 
-    def test_large_body(self):
+    def test_request_body_is_read_at_backends_pace(self):
         """It is read from the client no faster than the backend takes it."""
         client = self.get("/", "Content-Length: 400000", "Expect: 100-continue", method="PUT")
         self.assertEqual(client.take(), b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -93,7 +93,7 @@ class RequestTests(ProxyCase):
         wire.say(OK)
         self.assertEqual((client.take(), wire.producer, self.served(), len(self.places[A].wires)), (OK, None, A, 1))
 
-    def test_body_too_large(self):
+    def test_oversized_body_is_rejected(self):
         """Said before, or found on the way."""
         self.pool(A, body_bytes_max=10)
         self.assertEqual(status(self.get("/", "Content-Length: 11", method="POST")), 413)
@@ -101,7 +101,7 @@ class RequestTests(ProxyCase):
         client.say(b"b\r\n" + b"x" * 11)
         self.assertEqual((status(client), self.proxy.in_flight()), (413, 0))
 
-    def test_answer_before_the_body(self):
+    def test_early_response_closes_both_connections(self):
         """Neither connection is used again: the rest of the body would be the next request."""
         client = self.get("/", "Content-Length: 50", method="POST")
         _, wire, _ = self.asked()
@@ -109,7 +109,7 @@ class RequestTests(ProxyCase):
         self.assertIn(b"Connection: close\r\n", client.take())
         self.assertEqual((wire.disconnected, client.disconnecting), (True, True))
 
-    def test_requests_sent_ahead(self):
+    def test_pipelined_requests_share_backend_connection(self):
         """They have their turn, over the same connection to the backend."""
         client = self.client(
             b"POST /1 HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\n\r\nxGET /2 HTTP/1.1\r\nHost: h\r\n\r\n"
@@ -121,7 +121,7 @@ class RequestTests(ProxyCase):
         wire.say(OK)
         self.assertEqual(client.take(), OK + OK)
 
-    def test_client_leaves(self):
+    def test_client_disconnect_ends_backend_request(self):
         """The backend is not left to work for nobody."""
         client = self.get()
         client.end()
@@ -137,7 +137,7 @@ class AnswerTests(ProxyCase):
 
     @settings(max_examples=40, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow])
     @given(st.lists(st.integers(1, 30), min_size=1, max_size=8))
-    def test_any_pieces(self, sizes):
+    def test_response_is_independent_of_chunking(self, sizes):
         """However an answer arrives, the client gets the same."""
         client, wire = self.ask()
         data = b"HTTP/1.1 103 Hints\r\n\r\n" + CHUNKS + b"3;a=b\r\nabc\r\n2\r\nde\r\n0\r\nTrailer: x\r\n\r\n"
@@ -159,7 +159,7 @@ class AnswerTests(ProxyCase):
         self.assertEqual(client.take(), b"HTTP/1.1 404 \r\nSet-Cookie: a\r\nSet-Cookie: b\r\nContent-Length: 0\r\n\r\n")
         self.assertTrue(wire.disconnecting)
 
-    def test_no_answers(self):
+    def test_invalid_response_gives_502(self):
         """What could be read in two ways, or not at all, is a 502."""
         self.pool(A, fails_max=0)
         first = b"HTTP/1.1 200 OK\r\n"
@@ -173,7 +173,7 @@ class AnswerTests(ProxyCase):
             wire.say(data)
             self.assertEqual((status(client), wire.disconnected), (502, True), data[:80])
 
-    def test_more_than_the_answer(self):
+    def test_extra_bytes_do_not_reach_next_client(self):
         """It is not taken for the next client's answer, whether it comes at once or later."""
         for parts in ([OK + OK], [OK, OK]):
             client, wire = self.ask()
@@ -182,7 +182,7 @@ class AnswerTests(ProxyCase):
             self.assertEqual((client.take(), wire.disconnected), (OK, True))
         self.assertEqual((self.served(), len(self.places[A].wires)), (A, 3))
 
-    def test_without_body(self):
+    def test_head_and_304_have_length_but_no_body(self):
         """Answers to HEAD and 304 tell a length, and have nothing."""
         for method, code in (("HEAD", b"200"), ("GET", b"304")):
             client, wire = self.ask(method=method)
@@ -190,7 +190,7 @@ class AnswerTests(ProxyCase):
             wire.say(head)
             self.assertEqual((client.take(), self.proxy.in_flight()), (head, 0))
 
-    def test_until_closed(self):
+    def test_close_delimited_body_is_chunked(self):
         """Such a body goes on in chunks; the last of them only if the backend has closed in order."""
         for clean in (True, False):
             client, wire = self.ask()
@@ -200,7 +200,7 @@ class AnswerTests(ProxyCase):
                 (client.take(), client.disconnected), (CHUNKS + b"2\r\nab\r\n" + b"0\r\n\r\n" * clean, not clean)
             )
 
-    def test_old_client(self):
+    def test_http_1_0_client_gets_no_chunks(self):
         """HTTP/1.0 has no chunks."""
         client = self.client(b"GET / HTTP/1.0\r\n\r\n")
         self.asked()[1].say(CHUNKS + b"2\r\nab\r\n0\r\n\r\n")
@@ -208,7 +208,7 @@ class AnswerTests(ProxyCase):
             (client.take(), client.disconnecting), (b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\nab", True)
         )
 
-    def test_slow_client(self):
+    def test_response_is_read_at_clients_pace(self):
         """Each event goes out at once; the backend is read only while the client takes."""
         client, wire = self.ask()
         wire.say(CHUNKS + b"1\r\na\r\n")
@@ -240,7 +240,7 @@ class AnswerTests(ProxyCase):
 class AgainTests(ProxyCase):
     """When a request goes to a backend once more."""
 
-    def test_no_connection(self):
+    def test_failed_connection_tries_next_backend(self):
         """Any request goes to the next backend, up to ``tries_max``."""
         self.pool(A, B, fails_max=0)
         self.places[A].mode = "refuses"
@@ -257,7 +257,7 @@ class AgainTests(ProxyCase):
         self.asked()[1].say(OK)
         self.assertEqual(client.take(), OK)
 
-    def test_kept_connection_dies(self):
+    def test_only_idempotent_request_is_retried(self):
         """Only what may be done twice is sent again, and only once."""
         for method, again in (("GET", True), ("POST", False)):
             self.served()
@@ -268,7 +268,7 @@ class AgainTests(ProxyCase):
                 self.asked()[1].end()
             self.assertEqual(status(client), 502)
 
-    def test_connections_that_wait(self):
+    def test_idle_connections_are_limited(self):
         """There are ``idle_connections_max`` of them, for ``idle_s``."""
         self.options(idle_connections_max=1)
         self.get(), self.get()
@@ -295,7 +295,7 @@ class UpgradeTests(ProxyCase):
         self.assertEqual(wire.take(), b"early")
         return client, wire
 
-    def test_outlives_the_table(self):
+    def test_upgraded_connection_outlives_table_change(self):
         """Both ways, each as fast as the other takes it, also when the backend is gone from the table."""
         client, wire = self.switched()
         self.pool(B)
@@ -317,7 +317,7 @@ class UpgradeTests(ProxyCase):
         self.wait(3.25)
         self.assertEqual((client.disconnected, wire.disconnected), (True, True))
 
-    def test_not_to_http2(self):
+    def test_upgrade_to_http2_is_not_allowed(self):
         """Requests behind it would pass all routes."""
         self.get("/", "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AA")
         self.assertNotRegex(self.asked()[2], rb"(?i)upgrade|http2")

@@ -58,14 +58,14 @@ class RouteTests(ProxyCase):
             self.assertEqual(status(self.get(path)), 400, path)
         self.assertEqual((status(self.get("/a/b/c;x")), self.served("/a/c;x")), (403, "r0:1"))
 
-    def test_strip_prefix(self):
+    def test_stripping_prefix_preserves_rest_of_path(self):
         """The rest stays as it was written."""
         self.routes({"path": "/api", "strip_prefix": True})
         for path, wanted in (("/api", "/"), ("/api?a", "/?a"), ("/api/a%2Fb?c", "/a%2Fb?c"), ("/%61pi/%0a", "/%0A")):
             self.get(path)
             self.assertEqual(self.asked()[2].split(b" ")[1].decode(), wanted)
 
-    def test_https_only(self):
+    def test_https_only_redirects_except_acme_challenge(self):
         """Others are sent there, but an authority gets its challenge."""
         root = Path(self.mktemp())
         (root / ".well-known/acme-challenge").mkdir(parents=True)
@@ -96,14 +96,14 @@ class PolicyTests(ProxyCase):
         """Of so many requests."""
         return dict(Counter(self.served() for _ in range(count)))
 
-    def test_round_robin(self):
+    def test_weights_apply_only_to_weighted_policy(self):
         """Weights count for ``weighted`` only, evenly mixed."""
         self.pool({"address": A, "weight": 2}, B)
         self.assertEqual(self.shares(6), {A: 3, B: 3})
         self.pool({"address": A, "weight": 2}, B, policy="weighted")
         self.assertEqual([self.served() for _ in range(6)], [A, B, A] * 2)
 
-    def test_by_load(self):
+    def test_stuck_backend_gets_no_more_requests(self):
         """A backend that is stuck gets nothing more."""
         for policy in ("least_connections", "two_choices"):
             self.pool(A, B, C, policy=policy)
@@ -137,14 +137,14 @@ class PolicyTests(ProxyCase):
         self.pool(B, policy="cookie")
         self.assertEqual(self.served("/", f"Cookie: {cookie}"), B)
 
-    def test_full(self):
+    def test_full_or_empty_pool_gives_503(self):
         """Beyond ``requests_max``, and without backends, the answer is 503."""
         self.pool(A, B, requests_max=1)
         self.assertEqual([status(self.get()) for _ in range(3)], [0, 0, 503])
         self.pool()
         self.assertEqual(status(self.get()), 503)
 
-    def test_slow_start(self):
+    def test_new_backends_share_grows_slowly(self):
         """The share of a new backend grows."""
         self.pool(A, B, slow_start_s=10)
         self.assertEqual((self.shares(22), self.states()[B]), ({A: 20, B: 2}, "starting"))
@@ -226,7 +226,7 @@ class OfferTests(ProxyCase):
         self.proxy.offer("two", [])
         self.assertRaises(errors.LimitExceeded, self.proxy.offer, "three", [])
 
-    def test_the_table_comes_later(self):
+    def test_table_takes_precedence_over_offer(self):
         """An offer gets no requests while the table has its place."""
         self.proxy.offer("demo", [DynamicBackend("one", self.place(B))], Route(host="h", path="/login", pool="demo"))
         for host, wanted in (("h", A), ("other", B)):
@@ -273,7 +273,7 @@ class VersionTests(SynchronousTestCase):
         file.write_text("{")
         self.assertRaises(errors.ConfigError, TableHistory, file)
 
-    def test_not_written(self):
+    def test_unsaved_table_is_not_applied(self):
         """A table that would be lost at a restart does not come into force."""
         folder = Path(self.mktemp())
         versions = TableHistory(folder / "tables.json")

@@ -92,7 +92,7 @@ class SignalingTests(CallTestCase):
         self.assertEqual((answer["user"], answer["call"], answer["stun"]), ("bob", ring["call"], ["stun:h:1"]))
         self.assertNotIn("info", answer)
 
-    def test_first_of_several_clients(self):
+    def test_first_client_to_accept_gets_call(self):
         """All of a user's clients ring; the first that accepts has the call, and the others stop ringing."""
         other = self.core.guest("bob")
         seq = self.call(self.ann, user="bob")
@@ -107,7 +107,7 @@ class SignalingTests(CallTestCase):
         third.send(kinds.REPLY, seq=pulls[2].seq)
         self.assertEqual([m.seq for m in self.bob.take(kinds.CANCEL)], [pulls[0].seq])
 
-    def test_in_order_both_ways(self):
+    def test_signals_arrive_in_order_both_ways(self):
         """Signals and frames reach the other side as they were sent, with their sender; also right after accepting."""
         seq = self.call(self.ann, user="bob")
         pull, ring = self.rung(self.bob)
@@ -123,7 +123,7 @@ class SignalingTests(CallTestCase):
         self.ann.send(kinds.PULL, "$direct.send", id_ + b" 1 0 {}")
         self.assertEqual([(m.name, m.body) for m in self.bob.take(kinds.PUSH)], [("$direct.frames", id_ + b" 1 0 {}")])
 
-    def test_only_the_two(self):
+    def test_third_party_cannot_use_or_end_call(self):
         """Nobody else can send into a call, or end it."""
         id_ = self.connected()
         eve = self.core.guest("eve")
@@ -141,7 +141,7 @@ class SignalingTests(CallTestCase):
             self.assertEqual([(m.name, m.body) for m in self.bob.take(kinds.PUSH)], [("$direct.end", id_.encode())])
             self.assertEqual((len(self.calls), self.calls._of), (0, {}))
 
-    def test_nobody_accepts(self):
+    def test_reasons_for_unaccepted_call_are_distinguished(self):
         """Not connected, without handler, declined and unanswered are told apart, and leave nothing."""
         seq = self.call(self.ann, user="joe")
         self.assertEqual(self.refused(self.ann, seq, NoReceiver), "user joe is not connected")
@@ -180,7 +180,7 @@ class PermissionTests(CallTestCase):
 
     permits = {"eve": Permit(call=("**",), push=("**",)), "joe": Permit(direct=("bob",))}
 
-    def test_both_sides(self):
+    def test_both_sides_need_permission(self):
         """Who may not call is refused, and who may not be called back is not asked."""
         eve, joe = self.core.guest("eve"), self.core.guest("joe")
         for caller, user in ((eve, "bob"), (self.ann, "eve"), (self.ann, "joe"), (joe, "ann")):
@@ -242,7 +242,7 @@ class AcrossNodes(CallTestCase):
         self.cluster.settle()
         return [(each.name, each.body) for each in guest.take(kinds.PUSH)]
 
-    def test_frames_both_ways(self):
+    def test_frames_reach_only_accepting_client(self):
         """They reach the one who was first; the other is told the end, and can send nothing."""
         call = self.connected().encode()
         self.assertEqual(self.pushed(self.phone), [("$direct.end", call)])
@@ -259,7 +259,7 @@ class AcrossNodes(CallTestCase):
         self.assertEqual(self.pushed(self.ann), [("$direct.end", call.encode())])
         self.assertEqual([len(each) for each in self.of.values()], [0, 0, 0])
 
-    def test_nobody_accepts(self):
+    def test_unaccepted_call_gives_one_error(self):
         """One error for the clients of all nodes."""
         seq = self.call(self.ann, user="bob")
         self.cluster.settle(7)

@@ -143,7 +143,7 @@ class AnswerTests(SynchronousTestCase):
             self.assertEqual(stun.decode(said).attributes, {stun.XOR_MAPPED_ADDRESS: place})
             self.assertLessEqual(len(said), 3 * len(question))
 
-    def test_unknown_attribute(self):
+    def test_unknown_required_attribute_is_refused(self):
         """A question that must not be misunderstood is refused, with the numbers of what is unknown."""
         question = stun.encode(stun.StunMessage(stun.BINDING, stun.REQUEST, TRANSACTION, {0x7FFF: b"", 0x8FFF: b""}))
         said = answer(question, ("192.0.2.7", 4000))

@@ -96,7 +96,7 @@ class Timed(SynchronousTestCase):
         self.run_for(STEP_S)
         return passage, visitor, self.client.takers[-1]
 
-    def test_away_for_40_s(self) -> None:
+    def test_stream_survives_40_s_outage(self) -> None:
         """Silence is noticed, the session ends, a new one takes the carrier: the stream has lost nothing."""
         self.begin()
         passage, visitor, service = self.visit()
@@ -114,7 +114,7 @@ class Timed(SynchronousTestCase):
         self.run_for(1)
         self.assertEqual((service.got, visitor.got, visitor.events), (b"in", b"out", []))
 
-    def test_away_for_too_long(self) -> None:
+    def test_long_outage_disconnects_visitor(self) -> None:
         """The visitor is cut off, and nothing of the client is left."""
         self.begin()
         _, visitor, _ = self.visit()
@@ -187,7 +187,7 @@ class Timed(SynchronousTestCase):
             self.run_for(4)
         self.assertEqual(sent, [b"a", b"b", b"c"])
 
-    def test_a_new_day(self) -> None:
+    def test_daily_quota_resets(self) -> None:
         """The bytes of the day are there again."""
         self.begin(Quota(bytes_per_day_max=10))
         passage, visitor, _ = self.visit()
@@ -197,7 +197,7 @@ class Timed(SynchronousTestCase):
         self.registry.sweep(2 * DAY_S)
         self.visit()
 
-    def test_a_new_token_without_the_permission(self) -> None:
+    def test_token_without_permission_closes_tunnel(self) -> None:
         """The tunnel is closed, and its client told."""
         self.begin()
         self.session.identity = attrs.evolve(self.session.identity, permissions=Permissions(Permit(expose=("other",))))

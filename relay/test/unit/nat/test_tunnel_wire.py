@@ -127,7 +127,7 @@ class Pair:
 class Streams(SynchronousTestCase):
     """One stream."""
 
-    def test_half_close(self) -> None:
+    def test_half_closed_stream_still_reads(self) -> None:
         """Who has ended still reads; the stream is over when both have."""
         pair = Pair()
         here, there = pair.stream()
@@ -162,7 +162,7 @@ class Streams(SynchronousTestCase):
         pair.settle()
         self.assertEqual((here.events, there.events), (["closed nobody listens"], []))
 
-    def test_end_of_the_carrier(self) -> None:
+    def test_connection_end_aborts_only_unfinished_streams(self) -> None:
         """It cuts open streams off, but not the last bytes of one that the other side has finished."""
         pair = Pair()
         (cut, _), (slow, done) = pair.stream(), pair.stream()
@@ -235,7 +235,7 @@ class Together(SynchronousTestCase):
         pair.client.mux.receive(pair.node.take(2 * (PAYLOAD_BYTES_MAX + HEAD.size) + HEAD.size + 1))
         self.assertEqual([len(each.got) for each in (downloads[0][1], downloads[1][1], typed)], [65536, 65536, 1])
 
-    def test_streams_max(self) -> None:
+    def test_streams_are_limited(self) -> None:
         """One more is refused with the setting's name."""
         pair = Pair(FlowWindows(streams_max=2))
         pair.stream(), pair.stream()
@@ -250,7 +250,7 @@ class Together(SynchronousTestCase):
         pair.settle()
         self.assertEqual(pair.client.heard, [(3, 4, bytes(65_507))])
 
-    def test_connections_that_break(self) -> None:
+    def test_streams_survive_broken_connections(self) -> None:
         """Whatever is cut where, paused and full: each stream delivers exactly what was written, then its end."""
         for seed in range(30):
             draw, pair = random.Random(seed), Pair()
@@ -299,7 +299,7 @@ class Lies(SynchronousTestCase):
         self.refused(HEAD.pack(frames.RECEIVED, 1, 0), "more than was sent")
         self.refused(HEAD.pack(frames.OPEN, 2, 1) + b"\xc1", "cannot be read")
 
-    def test_credit_without_confirming(self) -> None:
+    def test_unconfirmed_data_is_limited(self) -> None:
         """What is kept for a side that gives credit and confirms nothing has a limit, answers to its pings too."""
         pair = Pair(FlowWindows(stream_bytes_max=WINDOW_BYTES))
         here, _ = pair.stream()
@@ -310,7 +310,7 @@ class Lies(SynchronousTestCase):
         pings = HEAD.pack(frames.PING, 0, 0) * (CONTROL_BYTES_MAX // HEAD.size + 10_000)
         self.assertRaises(RemoteProtocolError, pair.node.mux.receive, pings)
 
-    def test_confirms_without_reading(self) -> None:
+    def test_replies_do_not_pile_up_on_full_connection(self) -> None:
         """Answers do not pile up in a connection that is full; one that empties now and then stays."""
         self.patch(mux, "CONTROL_BYTES_MAX", 10_000)
         pair = Pair()
@@ -377,7 +377,7 @@ class Shortcuts(SynchronousTestCase):
 class Announcing(SynchronousTestCase):
     """The PROXY header."""
 
-    def test_read_back(self) -> None:
+    def test_proxy_header_round_trips(self) -> None:
         """The listeners' parser finds the visitor in both versions, or that there is none."""
         cases = {("192.0.2.1", "192.0.2.2"): "192.0.2.1", ("2001:db8::1", "192.0.2.2"): "2001:db8::1", ("", ""): ""}
         for (host, to_host), found in cases.items():
@@ -387,7 +387,7 @@ class Announcing(SynchronousTestCase):
                 assert info is not None
                 self.assertEqual((info.size, info.host, info.port), (len(header), found, 40_000 * bool(found)))
 
-    def test_version_1(self) -> None:
+    def test_version_1_header_matches_specification(self) -> None:
         """The example of the specification."""
         header = proxy_header.header(1, StreamOpenInfo(1, "192.168.0.1", 56324, "192.168.0.11", 443))
         self.assertEqual(header, b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\n")

@@ -145,7 +145,7 @@ class RelayingTests(SynchronousTestCase):
         self.world = World()
         self.ann = allocated(self.world)
 
-    def test_needs_a_permission(self):
+    def test_relaying_needs_permission(self):
         """In both directions; with one, Send leaves and what comes is a Data indication."""
         for _ in range(2):
             self.ann.send(PEER, b"out")
@@ -164,7 +164,7 @@ class RelayingTests(SynchronousTestCase):
         others = [self.ann.bind(PEER, 0x4001), self.ann.bind((PEER[0], 1)), self.ann.bind((PEER[0], 1), 0x3FFF)]
         self.assertEqual(others, [400] * 3)
 
-    def test_channels_mixed(self):
+    def test_batched_datagrams_reach_their_channels_peers(self):
         """Each datagram of a batch goes to the peer of its own channel."""
         other = (PEER[0], 1)
         self.assertEqual((self.ann.bind(PEER), self.ann.bind(other, 0x4001)), (0, 0))
@@ -182,7 +182,7 @@ class RelayingTests(SynchronousTestCase):
         self.world.wait(3000)
         self.assertEqual((there, self.world.ports, self.world.allocations), ([(1, 1), (0, 1), (0, 0)], {}, {}))
 
-    def test_outlives_its_credentials(self):
+    def test_allocation_outlives_its_credentials(self):
         """With a new nonce, up to ``allocation_s_max``; they make no other."""
         world = World(credentials_s=10, allocation_s_max=5000)
         ann = allocated(world)
@@ -197,7 +197,7 @@ class RelayingTests(SynchronousTestCase):
         )
         self.assertEqual((ann.code(stun.REFRESH, {stun.LIFETIME: 0}), ann.allocate()), (0, 401))
 
-    def test_allocate_again(self):
+    def test_repeated_allocate_is_idempotent_or_refused(self):
         """The same request gets the same answer, another 437; another user at that address 441."""
         bob = User(self.world, "bob")
         self.assertEqual(bob.ask(stun.ALLOCATE, UDP, b"x" * 12), bob.ask(stun.ALLOCATE, UDP, b"x" * 12))
@@ -276,12 +276,12 @@ class GuardTests(SynchronousTestCase):
             self.verdicts([PEER[0], "10.0.0.1"], allow=everything, deny=("93.0.0.0/8", "10.0.0.1")), {"refused"}
         )
 
-    def test_one_refused_spoils_all(self):
+    def test_one_refused_address_fails_whole_request(self):
         """No permission is made then."""
         ann = allocated(World())
         self.assertEqual((ann.permit(PEER[0], "10.0.0.1"), ann.allocation.permissions), (403, {}))
 
-    def test_own_ports(self):
+    def test_only_allocations_are_reachable_at_own_address(self):
         """At the node's address there are only other allocations, and they are reached without a socket."""
         world = World()
         ann, bob = allocated(world), allocated(world, "bob")
@@ -292,7 +292,7 @@ class GuardTests(SynchronousTestCase):
             ann.send((OWN, port), b"hello")
         self.assertEqual((ann.sent(), [place for _, place in world.got]), ([], [bob.place]))
 
-    def test_own_address_listed(self):
+    def test_listener_ports_stay_closed_if_own_address_is_allowed(self):
         """Named alone, its other ports are open; those of the listeners stay shut."""
         ann = allocated(World(allow=(OWN,)))
         ann.permit(OWN)
@@ -300,14 +300,14 @@ class GuardTests(SynchronousTestCase):
             ann.send((OWN, port), b"hello")
         self.assertEqual(ann.sent(), [(b"hello", (OWN, 53))])
 
-    def test_no_proof(self):
+    def test_wrong_credentials_create_no_allocation(self):
         """A wrong password, or the nonce of another address, makes nothing."""
         world = World()
         ann, bob = User(world), User(world, "bob")
         bob.nonce, ann.password = ann.nonce, bob.password
         self.assertEqual((ann.allocate(), bob.allocate(), world.ports), (401, 438, {}))
 
-    def test_credentials_as_coturn(self):
+    def test_credentials_match_coturn(self):
         """The password is the HMAC of the name; a user's name cannot pass for a realm."""
         self.assertEqual(
             accounts.password_of(b"Jefe", "what do ya want for nothing?"), "7/zfauXrL6LSdBbV8YTfnCWafHk="
@@ -342,7 +342,7 @@ class ConfigurationTests(SynchronousTestCase):
             named, [f"direct.turn{each}" for each in (".addresses", ".public_address", ".allow", ".port_min", "")]
         )
 
-    def test_shared_port(self):
+    def test_transports_may_share_port(self):
         """Different transports may share one in a node of one process."""
 
         def said(*transports: Any, workers: int = 1) -> str:

@@ -58,7 +58,7 @@ def seen(member: Member, groups_max: int = 64, links: TcpTransport | None = None
 class GroupTests(SynchronousTestCase):
     """Groups as they are."""
 
-    def test_leader_and_followers(self):
+    def test_each_node_reports_role_term_and_indexes(self):
         """Each node tells its role, the term and the indexes of each group, and all groups by role."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -76,7 +76,7 @@ class GroupTests(SynchronousTestCase):
             states = {state: found[f'groups{{state="{state}"}}'] for state in ("leading", "following", "leaderless")}
             self.assertEqual(states, {"leading": leads, "following": not leads, "leaderless": 0})
 
-    def test_without_leader(self):
+    def test_missing_leader_is_reported(self):
         """A node that has lost the others says that there is no leader."""
         cluster = GroupCluster()
         leader = cluster.elect()
@@ -124,7 +124,7 @@ class GroupTests(SynchronousTestCase):
         self.assertEqual([found[f'group_reads_waiting{{group="{each}"}}'] for each in (1, 2)], [0, 1])
         self.assertEqual((found["proposals_waiting"], found["reads_waiting"]), (4, 1))
 
-    def test_many_groups(self):
+    def test_per_group_series_are_limited(self):
         """Only the groups with the lowest numbers have lines of their own; sums have all; lines do not grow."""
         few, many = GroupCluster(1, numbers=range(1, 4)), GroupCluster(1, numbers=range(1, 31))
         for cluster in (few, many):
@@ -139,7 +139,7 @@ class GroupTests(SynchronousTestCase):
         self.assertEqual((found['groups{state="leading"}'], found['proposals_total{outcome="ok"}']), (30, 30))
         self.assertFalse([name for name in seen(many[1], 0) if 'group="' in name])
 
-    def test_limit_of_the_configuration(self):
+    def test_series_limit_is_configurable(self):
         """How many groups have lines is the configuration's to say."""
         cluster = GroupCluster(1, numbers=(1, 2, 3))
         member = cluster[1]
@@ -149,7 +149,7 @@ class GroupTests(SynchronousTestCase):
         found = samples(text_of(collector(service)))
         self.assertEqual([name for name in found if "group_term" in name], ['group_term{group="1"}'])
 
-    def test_not_begun(self):
+    def test_unbootstrapped_node_reports_log_and_links(self):
         """A node that waits for the other founding voters shows its log and its links."""
         log = WriteAheadLog(SimulatedFiles(), "wal", LOG_OPTIONS)
         log.open()
@@ -214,7 +214,7 @@ class CounterTests(SynchronousTestCase):
         self.assertGreater(seen(new)["elections_total"], begun[new.node])
         self.assertEqual({seen(member)["leader_changes_total"] for member in cluster.running()}, {2})
 
-    def test_single_voter(self):
+    def test_single_voter_elects_itself(self):
         """A node alone elects itself."""
         cluster = GroupCluster(1)
         cluster.elect()
@@ -240,7 +240,7 @@ class CounterTests(SynchronousTestCase):
         self.assertEqual(self.snapshots(leader), [(1, 0), (1, 0), (0, 0)])
         self.assertEqual(self.snapshots(cluster[4]), [(0, 0), (0, 0), (1, 0)])
 
-    def test_failed_snapshots(self):
+    def test_failed_snapshots_are_not_counted_as_successful(self):
         """One that finds no room is not taken, one whose link breaks neither sent nor received."""
         cluster = GroupCluster(4, founders=3, snapshot_chunk_bytes=4096)
         leader = cluster.elect()
@@ -291,7 +291,7 @@ class LogTests(SynchronousTestCase):
         cluster.until(lambda: all(told))
         self.assertEqual((seen(member)["log_full"], seen(member)["proposals_waiting"]), (0, 0))
 
-    def test_sync_times(self):
+    def test_sync_time_buckets_are_cumulative(self):
         """Buckets hold what took no longer than their bound; the last one holds all."""
         times = SyncHistogram()
         for seconds in (0.0001, BOUNDS_S[0], 0.003, 100.0):
@@ -360,7 +360,7 @@ class LinkTests(SynchronousTestCase):
         self.dialled()
         self.assertEqual(self.shown()['links_made_total{peer="2"}'], 2)
 
-    def test_from_the_peer(self):
+    def test_inbound_link_is_reported(self):
         """A link that a peer dialled."""
         link: Any = AcceptFactory(self.links).buildProtocol(None)
         wire = StringTransport()
@@ -386,7 +386,7 @@ class LinkTests(SynchronousTestCase):
         waiting = [found[f'link_waiting_bytes{{lane="{lane}",peer="2"}}'] for lane in ("urgent", "bulk", "snapshots")]
         self.assertEqual(waiting, [0, 500, 0])
 
-    def test_silent(self):
+    def test_peer_silence_is_reported(self):
         """How long nothing came from a peer that is linked."""
         self.cluster.elect()
         self.cluster.run(0.5)

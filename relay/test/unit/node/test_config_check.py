@@ -55,7 +55,7 @@ class SafeTests(SynchronousTestCase):
         """The defaults are fine: anonymous sessions, on loopback."""
         self.assertEqual(problems(Config()), [])
 
-    def test_public_and_anonymous(self):
+    def test_public_anonymous_listener_is_refused(self):
         """An address that other machines reach is refused while anonymous sessions are let in."""
         for address in ("tcp:8000", "tcp:8000:interface=0.0.0.0", "tcp6:8000", "tcp:8000:10.0.0.1",
                         "tcp:8000:interface=\\:\\:", "systemd:domain=INET:index=0"):  # fmt: skip
@@ -81,7 +81,7 @@ class SafeTests(SynchronousTestCase):
         for auth in (CLOSED, Auth(order=("static",)), Auth(allow_anonymous=True)):
             self.assertEqual(problems(listening(public, auth=auth)), [])
 
-    def test_check_raises(self):
+    def test_check_raises_first_problem_with_count(self):
         """``check`` raises the first sentence and says how many more there are."""
         check(Config())
         error = self.assertRaises(ConfigError, check, Config(listeners=(), reactor="epol"))
@@ -161,7 +161,7 @@ class ListenerTests(SynchronousTestCase):
         )
         self.assertEqual(self.one(protocols=("relay", "websocket", "http")), [])
 
-    def test_websocket_path(self):
+    def test_websocket_path_cannot_shadow_http_path(self):
         """A WebSocket cannot have a path of the HTTP side."""
         for path in ("/metrics", "/api/v1/publish"):
             self.assertEqual(
@@ -185,7 +185,7 @@ class ListenerTests(SynchronousTestCase):
         """A realm is a name."""
         self.assertEqual(self.one(realm="a.*"), ["listeners[0].realm: 'a.*' is a pattern; use a name without *"])
 
-    def test_reuse_port(self):
+    def test_reuse_port_needs_a_port(self):
         """Only ports are shared."""
         self.assertEqual(
             self.one(address="unix:a", reuse_port=True),
@@ -293,7 +293,7 @@ class OtherTests(SynchronousTestCase):
             ["channels[1].pattern: in '**.a' the segment ** is not the last"],
         )
 
-    def test_webhook_urls(self):
+    def test_password_in_webhook_url_is_refused(self):
         """A password in one is refused, and not repeated: the sentence comes into logs."""
         wrong = Webhook(name="a", url="https://me:hidden@example.org/", secret="s" * 32)
         self.assertEqual(
@@ -347,7 +347,7 @@ class OtherTests(SynchronousTestCase):
             ["handlers.plugins[0]: expected module:attribute, got 'a.b.c'"],
         )
 
-    def test_everything_at_once(self):
+    def test_all_problems_are_reported_together(self):
         """All that is wrong is told, not only the first."""
         config = Config(
             listeners=(Listener(address="tcp:x"), Listener(address="tcp:80")),

@@ -33,7 +33,7 @@ class AdviceTests(SynchronousTestCase):
         """Nothing."""
         self.assertEqual(self.said(), [])
 
-    def test_anonymous_names_beside_credentials(self):
+    def test_refused_anonymous_names_are_warned_about(self):
         """The node says that it refuses names, until the configuration decides one way or the other."""
         (line,) = self.said(listeners=ELSEWHERE, auth=Auth(jwt=TOKENS, allow_anonymous=True))
         self.assertIn("anonymous clients that give a user name are refused on listener web", line)
@@ -51,7 +51,7 @@ class AdviceTests(SynchronousTestCase):
         game = Listener(name="game", address="tcp:9000", anonymous=ListenerAnonymous(access="public", names=False))
         self.assertEqual(self.said(listeners=(*ELSEWHERE, game), auth=Auth(jwt=TOKENS)), [])
 
-    def test_anonymous_sessions(self):
+    def test_warning_explains_how_to_allow_anonymous(self):
         """Tokens are configured: others are refused; the line that the log names lets them in again."""
         (line,) = self.said(listeners=ELSEWHERE, auth=Auth(jwt=TOKENS))
         self.assertIn("auth.jwt is configured", line)
@@ -68,7 +68,7 @@ class AdviceTests(SynchronousTestCase):
         ):
             self.assertEqual(self.said(listeners=ELSEWHERE, auth=auth), [])
 
-    def test_users_in_redis(self):
+    def test_redis_users_count_as_credentials(self):
         """A Redis with passwords is another way to come in."""
         for users, count in ((RedisUsers(), 0), (RedisUsers(auth_prefix="auth:"), 1)):
             lines = self.said(listeners=ELSEWHERE, redis=Redis(users=users))

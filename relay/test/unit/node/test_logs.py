@@ -40,7 +40,7 @@ class LevelsTests(SynchronousTestCase):
     def level(self, levels: logs.LogLevelFilter, name: str) -> str:
         return str(levels.level(name).name)
 
-    def test_longest_beginning_counts(self):
+    def test_longest_prefix_decides_level(self):
         """The level of an event is that of the longest name that its own begins with, by segments."""
         levels = logs.LogLevelFilter(Log(level="warn", levels={"relay": "info", "relay.core": "debug"}))
         found = {
@@ -51,7 +51,7 @@ class LevelsTests(SynchronousTestCase):
             {"relay": "info", "relay.core.sessions": "debug", "relay.corex": "info", "twisted": "warn", "": "warn"},
         )
 
-    def test_changed_live(self):
+    def test_level_change_applies_immediately(self):
         """``set`` counts for the next event, also of names that were asked for before."""
         levels = logs.LogLevelFilter(Log())
         debug = event(log_level=LogLevel.debug)
@@ -98,7 +98,7 @@ class TextTests(SynchronousTestCase):
 
     @given(st.text())
     @settings(max_examples=200, deadline=None)
-    def test_nobody_forges_a_line(self, text):
+    def test_message_cannot_forge_a_line(self, text):
         """Whatever a message holds, it is one line."""
         line = logs.text_line(event(log_format="{text}", text=text))
         self.assertEqual((len(line.splitlines()), line[-1]), (1, "\n"), line)
@@ -123,11 +123,11 @@ class JsonTests(SynchronousTestCase):
             },
         )
 
-    def test_no_fields(self):
+    def test_event_without_values_has_no_fields(self):
         """An event without values has no ``fields``."""
         self.assertNotIn("fields", json.loads(logs.json_line(event(log_format="started"))))
 
-    def test_values_without_json(self):
+    def test_non_json_values_become_text(self):
         """What JSON has no form for is text; an object that fails at that does not lose the line."""
 
         class Broken:
@@ -161,7 +161,7 @@ class JsonTests(SynchronousTestCase):
         )
         self.assertIn("ValueError: broken", line["traceback"])
 
-    def test_legacy_events(self):
+    def test_legacy_events_omit_internal_values(self):
         """Events of Twisted's older interface are written without its internal values."""
         written: list[str] = []
         publisher = legacy_log.LogPublisher()
@@ -191,7 +191,7 @@ class WriterTests(SynchronousTestCase):
         observer(event(log_format="but this", log_level=LogLevel.error))
         self.assertEqual(path.read_text(), f"{MOMENT} error relay.core.sessions: but this\n")
 
-    def test_default_file(self):
+    def test_default_file_applies_without_configured_file(self):
         """A default file (a daemon has no standard output) counts where the configuration names none."""
         default, named = self.path(), self.path()
         self.observer(Log(), str(default))(event(log_format="a"))
@@ -199,7 +199,7 @@ class WriterTests(SynchronousTestCase):
         self.observer(log, str(default))(event(log_format="b"))
         self.assertEqual((default.read_text().count("\n"), named.read_text().count("\n")), (1, 1))
 
-    def test_standard_output(self):
+    def test_standard_output_is_used_without_file(self):
         """Without a file lines go to the standard output of the time when the observer was made."""
         written = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
         self.patch(sys, "stdout", written)
@@ -215,7 +215,7 @@ class WriterTests(SynchronousTestCase):
         self.observer(log)(event(log_format="a"))
         self.assertEqual(json.loads(path.read_text())["message"], "a")
 
-    def test_renamed_file(self):
+    def test_renamed_file_is_reopened(self):
         """After the file was renamed (logrotate) a new one is begun, without a signal."""
         path = self.path()
         observer = self.observer(Log(file=str(path)))
@@ -231,7 +231,7 @@ class WriterTests(SynchronousTestCase):
         error = self.assertRaises(ConfigError, logs.observer, Log(file=str(path)), logs.LogLevelFilter(Log()))
         self.assertEqual(str(error), f"log.file: {path}: No such file or directory")
 
-    def test_full_disk(self):
+    def test_full_disk_is_reported_once(self):
         """A full disk costs the lines, is said once, and said again when it was better in between."""
         require("dev-full")
         complaints, path = io.StringIO(), self.path()
@@ -251,7 +251,7 @@ class WriterTests(SynchronousTestCase):
         writer(event(log_format="d"))
         self.assertEqual((writer.lost, complaints.getvalue().count("\n")), (3, 2))
 
-    def test_closed_output(self):
+    def test_closed_output_only_loses_lines(self):
         """Standard output that somebody closed costs the lines and nothing else."""
         stream = io.StringIO()
         writer = _writer(stream)

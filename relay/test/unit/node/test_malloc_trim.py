@@ -25,7 +25,7 @@ class HeapTests(SynchronousTestCase):
         heap.look(0.0)
         self.assertLess(resident_bytes(), full - 512 * BLOCK_BYTES)
 
-    def test_only_when_grown(self) -> None:
+    def test_heap_is_trimmed_after_growth(self) -> None:
         """A process of steady size is left alone, and one that grows is trimmed once in a while."""
         size = 50 << 20
         trims: list[int] = []
@@ -35,7 +35,7 @@ class HeapTests(SynchronousTestCase):
             heap.look(now_s)
             self.assertEqual(len(trims), count)
 
-    def test_after_a_crowd(self) -> None:
+    def test_heap_is_trimmed_after_load_drops(self) -> None:
         """What was freed without any growth is given back, too."""
         trims: list[int] = []
         heap = HeapTrimmer(lambda: trims.append(now_s), lambda: 50 << 20)

@@ -57,7 +57,7 @@ class CapabilitiesTests(SynchronousTestCase):
         self.successResultOf(node.stopService())
         self.assertEqual(said, ["drain c", "drain b", "drain a", "stopService c", "stopService b", "stopService a"])
 
-    def test_mistake_at_the_end(self) -> None:
+    def test_failing_stop_does_not_block_other_services(self) -> None:
         """One that fails does not keep the others from stopping."""
         said: list[str] = []
 
@@ -69,7 +69,7 @@ class CapabilitiesTests(SynchronousTestCase):
         self.assertEqual(said, ["stopService b", "stopService a"])
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
 
-    def test_refused_reload(self) -> None:
+    def test_refused_reload_is_rolled_back(self) -> None:
         """What one refuses the others take back."""
         said: list[str] = []
 
@@ -84,7 +84,7 @@ class CapabilitiesTests(SynchronousTestCase):
         node.reconfigure(Config(data="other"))
         self.assertEqual(node.config.data, "other")
 
-    def test_earlier_ones(self) -> None:
+    def test_service_finds_only_earlier_services(self) -> None:
         """Each finds those before it, and only those."""
         first = kind("a", [])
         node = NodeServices(Config(), None, [first])

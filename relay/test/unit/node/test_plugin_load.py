@@ -101,7 +101,7 @@ class PluginLoadTests(SynchronousTestCase):
         self.assertIn("no database", self.mistake("plugin_load_sample:Fails"))
         self.assertEqual(len(self.flushLoggedErrors(OSError)), 1)
 
-    def test_bad_plugins(self):
+    def test_plugin_needs_unique_name_and_known_hooks(self):
         """A plugin needs a name of its own, and hooks that exist."""
         self.assertIn("needs a name", self.mistake("plugin_load_sample:Nameless"))
         self.assertIn("needs a name", self.mistake("plugin_load_sample:Dotted"))

@@ -58,7 +58,7 @@ class SignalTests(SynchronousTestCase):
         self.send(signal.SIGUSR1, signal.SIGTERM, signal.SIGUSR1)
         self.assertEqual(self.done, ["reopen", "drain", "reopen"])
 
-    def test_second_stops_at_once(self) -> None:
+    def test_second_signal_stops_immediately(self) -> None:
         """The first SIGTERM or SIGINT drains, the second stops, more do nothing; nor does the drain that ends then."""
         self.send(signal.SIGTERM)
         self.assertEqual((self.done, self.reactor.stops), (["drain"], 0))
@@ -66,7 +66,7 @@ class SignalTests(SynchronousTestCase):
         self.signals.stop()
         self.assertEqual((self.done, self.reactor.stops), (["drain"], 1))
 
-    def test_before_it_runs(self) -> None:
+    def test_signals_do_not_kill_starting_node(self) -> None:
         """Neither SIGHUP nor SIGUSR1 ends a node that is still starting."""
         for number in (signal.SIGHUP, signal.SIGUSR1):
             self.addCleanup(signal.signal, number, signal.getsignal(number))

@@ -30,7 +30,7 @@ class ServerSentEvents(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = EventsNode()
 
-    def test_channels_and_patterns(self) -> None:
+    def test_one_stream_carries_channels_and_patterns(self) -> None:
         """Several of them in one response; each event says its channel and who has published it."""
         listener = self.node.ask("?channel=news.a&channel=room.*")
         self.assertEqual(listener.heard(), b":\n\n")
@@ -92,7 +92,7 @@ class ServerSentEvents(SynchronousTestCase):
         listener = self.node.ask("?channel=news.a&since=7-another")
         self.assertEqual(listener.events(), [("gap", "", {"channel": "news.a"})])
 
-    def test_the_last_ones(self) -> None:
+    def test_last_replays_newest_unless_resuming(self) -> None:
         """``last`` gives the newest first; not after a break, when the id says more."""
         ann = self.node.guest()
         for number in range(5):
@@ -103,7 +103,7 @@ class ServerSentEvents(SynchronousTestCase):
         back = self.node.ask("?channel=kept.a&last=2", Last_Event_ID=found[-1][1])
         self.assertEqual(back.events(), [])
 
-    def test_last_values(self) -> None:
+    def test_retained_starts_with_last_values(self) -> None:
         """``retained`` begins with the last value of each channel, also of those that match a pattern."""
         ann = self.node.guest()
         for name in ("room.1", "room.2", "news.a"):
@@ -124,7 +124,7 @@ class ServerSentEvents(SynchronousTestCase):
         self.assertEqual(beats.replace(b":\n\n", b""), b"")
         self.assertEqual(len(self.node.core.hub.sessions), 1)
 
-    def test_slow_reader(self) -> None:
+    def test_slow_reader_is_closed_and_recovers(self) -> None:
         """What waits for a client is bounded: it is ended, and comes back for what is kept."""
         self.node = EventsNode(slow=Slow(queue_bytes_max=10_000))
         listener = self.node.ask("?channel=kept.a")
@@ -203,7 +203,7 @@ class OtherForms(SynchronousTestCase):
             (self.node.door.listener_context.open, self.node.door.listener_context.addresses.counts), (0, {})
         )
 
-    def test_polls_behind_a_proxy(self) -> None:
+    def test_polls_count_against_proxied_client(self) -> None:
         """Each counts as a connection of the client that the proxy names."""
         node = EventsNode(proxies=Proxies(trusted=("10.0.0.1",)), limits=Limits(connections_per_address_max=1))
         proxy = IPv4Address("TCP", "10.0.0.1", 5)
@@ -213,14 +213,14 @@ class OtherForms(SynchronousTestCase):
         node.turn()
         self.assertEqual([poll.transport.take().split(b" ")[1:2] for poll in polls], [[], [b"429"], []])
 
-    def test_poll_before_the_store(self) -> None:
+    def test_early_poll_response_keeps_position(self) -> None:
         """An answer that cannot wait for a slow store still says where the client was."""
         node = EventsNode()
         poll = node.ask("?channel=durable.a&format=poll&wait_s=0.1&since=7-abc")
         node.door.pass_time(0.3)
         self.assertEqual(self.read(poll), {"events": [], "next": "7-abc"})
 
-    def test_poll_of_much(self) -> None:
+    def test_large_poll_loses_and_repeats_nothing(self) -> None:
         """More than is written at once, in the middle of deliveries to others: nothing is lost or said twice."""
         polls = [self.node.ask("?channel=kept.a&format=poll") for _ in range(3)]
         self.node.turn()
@@ -326,13 +326,13 @@ class Requests(SynchronousTestCase):
         self.node.core.pass_time(1.5)
         self.assertEqual(again.problem()[0], 401)
 
-    def test_this_machine(self) -> None:
+    def test_local_program_can_read_all_channels(self) -> None:
         """With ``api.this_machine: read`` a program here may hear all; others are clients."""
         self.node = EventsNode(Api(this_machine="read"))
         self.assertEqual(self.node.ask("?channel=secret.a").heard(), b":\n\n")
         self.assertEqual(self.node.ask("?channel=secret.a", CLIENT).problem()[0], 403)
 
-    def test_other_sites(self) -> None:
+    def test_allowed_origins_may_listen(self) -> None:
         """Pages that may open a WebSocket may listen, and are told so before they ask."""
         page = "https://shop.example"
         status, sentence = self.node.ask("?channel=news.a", Origin=page).problem()

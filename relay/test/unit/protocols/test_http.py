@@ -67,7 +67,7 @@ class HttpTests(HttpCase):
         transport.feed(GET % b"/", step=1)
         self.assertIn(b"the page", transport.take())
 
-    def test_kept_alive(self):
+    def test_connection_serves_several_requests(self):
         """Several requests on one connection, also in one read."""
         transport = self.door.connect()
         for _ in range(3):
@@ -76,7 +76,7 @@ class HttpTests(HttpCase):
         self.assertTrue(transport.take().endswith(CLIENT.host.encode()))
         self.assertEqual(self.door.listener_context.open, 1)
 
-    def test_not_found(self):
+    def test_missing_page_is_404_and_failure_is_500(self):
         """What is not there is 404; what fails is 500, logged here and not told there."""
         transport = self.door.connect()
         self.assertIn(b" 404 ", self.get(transport, b"/nothing"))
@@ -106,7 +106,7 @@ class HttpTests(HttpCase):
         self.door.pass_time(1.0)
         self.assertEqual((transport.ended, self.door.listener_context.open), ("lost", 0))
 
-    def test_slow_second_request(self):
+    def test_slow_second_request_times_out(self):
         """A further request byte by byte does not prolong the time."""
         transport = self.door.connect()
         self.get(transport)
@@ -115,7 +115,7 @@ class HttpTests(HttpCase):
             self.door.pass_time(0.4)
         self.assertEqual((transport.ended, transport.value()), ("lost", b""))
 
-    def test_long_answers(self):
+    def test_slow_response_does_not_time_out(self):
         """A page that takes longer than that to answer is waited for."""
         transport = self.door.connect()
         self.get(transport, b"/later")
@@ -123,7 +123,7 @@ class HttpTests(HttpCase):
         self.later.answers[0].callback(Response(b"at last"))
         self.assertIn(b"at last", transport.take())
 
-    def test_large_heads(self):
+    def test_oversized_headers_are_refused(self):
         """A head over ``request_bytes_max`` is refused, the first and every later one."""
         large = b"GET / HTTP/1.1\r\nX: " + b"x" * 3000 + b"\r\n\r\n"
         transport = self.door.connect()
@@ -153,7 +153,7 @@ class HttpTests(HttpCase):
             transport.feed(GET % b"/")
             self.assertEqual(b"the page" in transport.take(), status == b"405")
 
-    def test_nothing_after_refusal(self):
+    def test_input_after_refused_body_is_ignored(self):
         """What comes after a refused body is not looked at: TLS delivers until the other side has closed."""
         transport = self.door.connect()
         protocol = transport.protocol
@@ -163,7 +163,7 @@ class HttpTests(HttpCase):
         protocol.dataReceived(b"x" * 100 + GET % b"/")
         self.assertEqual(transport.value(), b"")
 
-    def test_nothing_after_a_bad_request(self):
+    def test_input_after_bad_request_is_ignored(self):
         """The same after a request that cannot be read."""
         transport = self.door.connect()
         self.get(transport)
@@ -173,7 +173,7 @@ class HttpTests(HttpCase):
         protocol.dataReceived(b"Host: x\r\n\r\n" + GET % b"/")
         self.assertEqual(transport.value(), b"")
 
-    def test_our_mistake(self):
+    def test_internal_error_closes_connection(self):
         """An exception of ours while requests are read is logged and ends this connection."""
         transport = self.door.connect()
         self.get(transport)
@@ -181,7 +181,7 @@ class HttpTests(HttpCase):
         transport.feed(GET % b"/")
         self.assertEqual((len(self.flushLoggedErrors(AttributeError)), transport.ended), (1, "aborted"))
 
-    def test_pipelining_without_reading(self):
+    def test_unread_responses_pause_pipelined_requests(self):
         """While the client does not take the answers, its further requests wait, and soon it is read no further."""
         transport = self.door.connect()
         self.get(transport)
@@ -195,7 +195,7 @@ class HttpTests(HttpCase):
         self.assertEqual(transport.take().count(b"the page"), 2010)
         self.assertEqual(transport.producerState, "producing")
 
-    def test_error_response(self):
+    def test_error_is_a_complete_response(self):
         """An error of ours is a whole response."""
         self.assertEqual(
             error_response(426, "ü", [("Upgrade", "websocket")]),
@@ -207,19 +207,19 @@ class HttpTests(HttpCase):
 class WebSocketPathTests(HttpCase):
     """The WebSocket's path, seen from HTTP."""
 
-    def test_without_upgrade(self):
+    def test_plain_request_gets_explanation(self):
         """Who looks at the WebSocket's path with a browser is told what it is."""
         response = self.get(self.door.connect(), b"/ws")
         self.assertIn(b"HTTP/1.1 426 Upgrade Required\r\n", response)
         self.assertIn(b"Upgrade: websocket\r\n", response)
 
-    def test_upgrade_elsewhere(self):
+    def test_upgrade_on_other_path_is_refused(self):
         """An upgrade at another path is refused."""
         transport = self.door.connect()
         transport.feed(request_head("/"))
         self.assertIn(b" 404 ", transport.take())
 
-    def test_upgrade_after_requests(self):
+    def test_upgrade_works_after_requests(self):
         """A connection that served requests may become a WebSocket: proxies keep connections."""
         transport = self.door.connect()
         self.get(transport)
@@ -232,7 +232,7 @@ class WebSocketPathTests(HttpCase):
         transport.lose()
         self.assertEqual(self.door.listener_context.open, 0)
 
-    def test_refused_after_requests(self):
+    def test_bad_handshake_after_requests_is_http_error(self):
         """There, too, a handshake that is none is an HTTP error."""
         transport = self.door.connect()
         self.get(transport)
@@ -240,7 +240,7 @@ class WebSocketPathTests(HttpCase):
         self.assertIn(b"HTTP/1.1 400 ", transport.take())
         self.assertEqual(transport.ended, "lost")
 
-    def test_websocket_alone(self):
+    def test_websocket_only_listener_explains_itself(self):
         """A listener without ``http`` says what it is to other requests."""
         transport = Door("websocket").connect()
         transport.feed(GET % b"/")

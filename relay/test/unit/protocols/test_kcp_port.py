@@ -139,7 +139,7 @@ def reply(*messages: Any) -> bytes:
 class SessionTests(SynchronousTestCase):
     """One session is one connection of relay."""
 
-    def test_both_forms(self):
+    def test_both_encodings_work(self):
         """The binary and the JSON form of the stream protocol, with the same objects as over TCP."""
         for profile in ("default", "game", "bulk"):
             world = World(profile=profile)
@@ -160,7 +160,7 @@ class SessionTests(SynchronousTestCase):
         world.pass_time(1)
         self.assertEqual((len(world.port.sessions), world.listener_context.open, len(world.gate.last.ends)), (0, 0, 1))
 
-    def test_handshake_time_out(self):
+    def test_stalled_handshake_times_out(self):
         """A session that begins a connection and says no more is cut off in time."""
         world = World()
         client = Client(world)
@@ -212,7 +212,7 @@ class SessionTests(SynchronousTestCase):
         world.pass_time(30)
         self.assertEqual(len(world.gate.last.names), 1501)
 
-    def test_slow_consumer(self):
+    def test_slow_consumer_policy_applies(self):
         """What a peer does not take is bounded by its outbox: over it the policy acts."""
         world = World(on_receive=None)
         Client(world).say(binary_stream(publication("first")))
@@ -266,7 +266,7 @@ class DoorTests(SynchronousTestCase):
         self.assertEqual((len(world.port.sessions), world.socket.sent), (0, {}))
         self.assertEqual((world.port.undecided, world.listener_context.unknown), (len(batch), len(batch)))
 
-    def test_unproven_limit(self):
+    def test_unverified_sessions_are_limited(self):
         """At most ``unproven_max`` sessions have not shown that they receive; who has makes room."""
         world = World(cipher="null", unproven_max=3)
         for index in range(10):
@@ -296,7 +296,7 @@ class DoorTests(SynchronousTestCase):
         self.assertGreater(went, 0)
         self.assertLessEqual(went, 3 * came)
 
-    def test_long_first_answer(self):
+    def test_long_first_reply_arrives_without_timeout(self):
         """An answer of more than three times the first request arrives, without waiting for a time-out."""
         for cipher, profile in (("null", "default"), ("null", "game"), ("aes-256-gcm", "default")):
             for size in (400, 5000):
@@ -308,7 +308,7 @@ class DoorTests(SynchronousTestCase):
                 client.say(binary_stream(publication()))
                 self.assertEqual(len(client.got), size, (cipher, profile))
 
-    def test_limits_of_the_entrance(self):
+    def test_connection_limits_apply_to_sessions(self):
         """Connections in all and per address, and the gate, count for sessions as they do for connections."""
         limits = Limits(connections_max=3, connections_per_address_max=2)
         for smuxed in (False, True):
@@ -323,7 +323,7 @@ class DoorTests(SynchronousTestCase):
             self.assertEqual(hosts, [HOME[0]] * (1 if smuxed else 2) + ["192.0.2.9"])
             self.assertEqual((world.listener_context.open, len(world.gate.connections)), (3, 0 if smuxed else 3))
 
-    def test_new_conversation(self):
+    def test_new_conversation_needs_authentication_or_silence(self):
         """The same address begins anew: at once where that is authenticated, else only after a silence."""
         for cipher, silence, expected in (("aes-256-gcm", 0, 2), ("null", 0, 1), ("null", 6, 2)):
             world = World(cipher=cipher)
@@ -356,7 +356,7 @@ class DoorTests(SynchronousTestCase):
         client.say(reply(publication("third")))
         self.assertEqual((list(world.port.sessions), len(world.gate.connections)), ([HOME], 1))
 
-    def test_garbage_for_a_session(self):
+    def test_garbage_does_not_end_session(self):
         """Noise from a session's address, in every cipher without authentication, does not end it."""
         rng = random.Random(5)
         for cipher in ("null", "none", "aes"):
@@ -412,7 +412,7 @@ class SmuxTests(SynchronousTestCase):
             self.push(client, machine)
             self.assertEqual(world.listener_context.open, 2)
 
-    def test_session_ends(self):
+    def test_streams_end_with_their_session(self):
         """All streams end with their session; what is no smux ends it."""
         world = World()
         client, _ = self.opened(world, 2, 2)
@@ -421,7 +421,7 @@ class SmuxTests(SynchronousTestCase):
         self.assertEqual((len(world.port.sessions), world.listener_context.open), (0, 0))
         self.assertEqual([len(each.ends) for each in world.gate.connections], [1, 1])
 
-    def test_keep_alive(self):
+    def test_keep_alive_is_sent_and_required(self):
         """A sign of life goes out now and then, and a session that gives none is over after 30 s."""
         world = World(idle_timeout_s=1000)
         client, _ = self.opened(world, 1)
@@ -453,7 +453,7 @@ class SmuxTests(SynchronousTestCase):
             self.push(client, machine)
         self.assertEqual((len(world.gate.connections[0].names), len(world.gate.connections[0].ends)), (1001, 1))
 
-    def test_order_after_a_pause(self):
+    def test_data_stays_in_order_after_pause(self):
         """What comes between the end of a pause and the turn in which what was kept is delivered comes behind it."""
         world = World(on_receive=None)
         client, machine = self.opened(world, 2)

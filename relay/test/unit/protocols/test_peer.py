@@ -93,7 +93,7 @@ class PeerTests(PeerCase):
         self.door.turn()
         self.assertEqual(self.transport.take(), b"abc")
 
-    def test_paused_by_two(self):
+    def test_reading_resumes_after_last_pause_ends(self):
         """Reading goes on when the last reason for a pause is taken back."""
         peer = self.peer()
         peer.pause("rate")
@@ -105,7 +105,7 @@ class PeerTests(PeerCase):
         peer.resume("hook")
         self.assertEqual(self.transport.producerState, "producing")
 
-    def test_resume_without_pause(self):
+    def test_resume_without_pause_has_no_effect(self):
         """A reason that was not given changes nothing."""
         peer = self.peer()
         peer.pause("rate")
@@ -119,7 +119,7 @@ class PeerTests(PeerCase):
         peer.send(b"x" * 101)
         self.assertEqual(peer.ended, "closed: slow_consumer")
 
-    def test_slow_peer_is_the_cores_business(self):
+    def test_core_is_notified_of_slow_peer(self):
         """Afterwards the core is told, once, and sends what stands for frames that were left out."""
         door = Door(slow=Slow(policy="drop_oldest", queue_bytes_max=100))
         peer = Peer(PendingConnection(door.listener_context, CLIENT, CLIENT.host), self.transport, "tcp", JsonLines())
@@ -135,7 +135,7 @@ class PeerTests(PeerCase):
         peer.send(b"y" * 101)
         self.assertEqual((told, peer.ended), (["overflowed"], ""))
 
-    def test_stalled_peer(self):
+    def test_stalled_peer_is_closed(self):
         """A peer that takes nothing for ``stalled_s_max`` is closed although little waits."""
         peer = self.peer()
         self.transport.producer.pauseProducing()
@@ -150,7 +150,7 @@ class PeerTests(PeerCase):
 class ClosingTests(PeerCase):
     """The order of an end."""
 
-    def test_flushed_first(self):
+    def test_output_is_flushed_before_close(self):
         """What was sent before ``close`` leaves; what is sent after it does not; our half is closed."""
         peer = self.peer()
         peer.send(b"goodbye")
@@ -160,7 +160,7 @@ class ClosingTests(PeerCase):
         self.assertEqual((self.transport.take(), self.transport.ended), (b"goodbye", "half"))
         self.assertIsNone(self.transport.producer)
 
-    def test_held_frames_too(self):
+    def test_buffered_frames_are_flushed_before_close(self):
         """Frames that waited for a paused transport are handed over, too."""
         peer = self.peer()
         self.transport.producer.pauseProducing()
@@ -168,7 +168,7 @@ class ClosingTests(PeerCase):
         peer.close(kinds.KICKED)
         self.assertEqual(self.transport.take(), b"goodbye")
 
-    def test_peer_closes(self):
+    def test_peer_that_closes_in_time_is_not_aborted(self):
         """A peer that closes in time is not cut off."""
         peer = self.peer()
         peer.close(kinds.KICKED)
@@ -177,7 +177,7 @@ class ClosingTests(PeerCase):
         self.assertEqual(self.transport.ended, "half")
         self.assertEqual(self.transport.protocol.heard, ("closed: kicked", False))
 
-    def test_peer_stays(self):
+    def test_peer_that_stays_is_aborted_after_timeout(self):
         """A peer that does not close is cut off after ``close_timeout_s``, not before."""
         peer = self.peer()
         peer.close(kinds.KICKED)
@@ -186,7 +186,7 @@ class ClosingTests(PeerCase):
         self.door.pass_time(1.0)
         self.assertEqual((self.transport.ended, self.transport.gone), ("aborted", True))
 
-    def test_input_is_forgotten(self):
+    def test_input_after_close_is_discarded(self):
         """What a closed peer still sends is read, so that no reset overtakes the goodbye, up to a limit."""
         peer = self.peer()
         peer.close(kinds.KICKED)
@@ -210,21 +210,21 @@ class ClosingTests(PeerCase):
         peer.close(kinds.KICKED)
         self.assertEqual((self.transport.ended, self.transport.producer), ("lost", None))
 
-    def test_no_half_close(self):
+    def test_transport_without_half_close_is_fully_closed(self):
         """A transport that knows no half-close is closed whole."""
         self.transport.loseWriteConnection = None  # type: ignore[assignment,method-assign]  # as if there were none
         peer = self.peer()
         peer.close(kinds.KICKED)
         self.assertEqual(self.transport.ended, "lost")
 
-    def test_closed_once(self):
+    def test_first_close_reason_wins(self):
         """The first reason counts."""
         peer = self.peer()
         peer.close(kinds.KICKED)
         peer.close(kinds.IDLE)
         self.assertEqual(peer.ended, "closed: kicked")
 
-    def test_after_the_end(self):
+    def test_calls_after_connection_loss_do_nothing(self):
         """When the transport is lost, nothing that the core may still call does anything."""
         peer = self.peer()
         peer.pause("rate")
@@ -245,7 +245,7 @@ class ClosingTests(PeerCase):
         self.transport.lose(ConnectionLost())
         self.assertEqual(peer.unsent(), 2)
 
-    def test_what_the_core_hears(self):
+    def test_core_learns_whether_close_was_clean(self):
         """An end by the peer is clean when it closed, and not when the connection broke."""
         for error, clean in ((ConnectionDone(), True), (ConnectionLost(), False), (ConnectionAborted(), False)):
             text, heard = Peer(self.arrival, self.transport, "tcp", JsonLines()).gone(Failure(error))

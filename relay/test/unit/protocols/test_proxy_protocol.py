@@ -86,20 +86,20 @@ class ParserTests(SynchronousTestCase):
         else:
             self.assertLessEqual(info.size, len(begin + data))
 
-    def test_unknown_and_local(self):
+    def test_unknown_and_local_headers_have_no_address(self):
         """A proxy that speaks for itself, or does not know for whom, names no address."""
         self.assertEqual(parse(b"PROXY UNKNOWN\r\n" + REST), ProxyInfo(15))
         self.assertEqual(parse(b"PROXY UNKNOWN ffff::1 ::1 1 2\r\n"), ProxyInfo(31))
         self.assertEqual(parse(V2_SIGNATURE + b"\x20\x00\x00\x00" + REST), ProxyInfo(16, own=True))
         self.assertEqual(parse(version_2(ipaddress.ip_address("192.0.2.1"), 5, command=0x20)), ProxyInfo(28, own=True))
 
-    def test_other_families(self):
+    def test_udp_and_unix_headers_have_no_address(self):
         """UDP and Unix sockets name no address that could be used."""
         for family, size in ((0x00, 0), (0x12, 12), (0x31, 216)):
             header = V2_SIGNATURE + bytes([0x21, family]) + size.to_bytes(2) + bytes(size)
             self.assertEqual(parse(header), ProxyInfo(16 + size))
 
-    def test_further_fields(self):
+    def test_trailing_fields_are_skipped(self):
         """Fields behind the addresses are skipped."""
         data = version_2(ipaddress.ip_address("192.0.2.1"), 5, b"\x03\x00\x04abcd")
         self.assertEqual(parse(data + REST), ProxyInfo(len(data), "192.0.2.1", 5))
@@ -154,7 +154,7 @@ class ListenerTests(SynchronousTestCase):
             self.assertEqual((door.gate.last.names, door.gate.last.peer.address), (["one"], CLIENT.host))
             self.assertEqual([host for host, _ in door.gate.asked], [PROXY_HOST.host, CLIENT.host])
 
-    def test_local_is_the_clients(self):
+    def test_locality_follows_client_address(self):
         """A client through a proxy on this machine is not local, whoever it is; the proxy's own check is."""
         on_this_machine = ipaddress.ip_address("127.0.0.1")
         for header, local in (
@@ -177,7 +177,7 @@ class ListenerTests(SynchronousTestCase):
         door.connect(PROXY_HOST).feed(header + binary_stream())
         self.assertEqual(door.gate.last.peer.address, "192.0.2.7")
 
-    def test_refused_client(self):
+    def test_refused_client_is_closed(self):
         """A client that the gate refuses is closed, though the proxy may connect."""
         door = Door(proxy_protocol=True)
         door.gate.refuse[CLIENT.host] = kinds.UNAUTHORIZED
@@ -185,28 +185,28 @@ class ListenerTests(SynchronousTestCase):
         transport.feed(self.HEADER + binary_stream())
         self.assertEqual((transport.ended, door.gate.connections, door.listener_context.refused), ("lost", [], 1))
 
-    def test_missing_header(self):
+    def test_connection_without_header_is_not_served(self):
         """Without a header nothing is served, and nobody's address is believed."""
         door = Door(proxy_protocol=True)
         transport = door.connect(PROXY_HOST)
         transport.feed(binary_stream())
         self.assertEqual((transport.ended, door.gate.connections), ("lost", []))
 
-    def test_header_unasked(self):
+    def test_unexpected_header_is_not_accepted(self):
         """A listener that expects no header takes none: a client cannot choose its address."""
         door = Door()
         transport = door.connect()
         transport.feed(self.HEADER + binary_stream())
         self.assertEqual((transport.ended, door.gate.connections), ("lost", []))
 
-    def test_second_header(self):
+    def test_second_header_is_rejected(self):
         """A second header is no protocol."""
         door = Door(proxy_protocol=True)
         transport = door.connect(PROXY_HOST)
         transport.feed(self.HEADER * 2 + binary_stream())
         self.assertEqual((transport.ended, door.gate.connections), ("lost", []))
 
-    def test_slow_header(self):
+    def test_slow_header_times_out(self):
         """The header counts to the handshake time-out."""
         door = Door(proxy_protocol=True, timing=Timing(handshake_timeout_s=3.0))
         transport = door.connect(PROXY_HOST)
@@ -215,7 +215,7 @@ class ListenerTests(SynchronousTestCase):
             door.pass_time(0.4)
         self.assertEqual((transport.ended, door.listener_context.open), ("aborted", 0))
 
-    def test_http_and_websocket(self):
+    def test_http_and_websocket_see_client_address(self):
         """Pages and WebSockets see the client, too."""
         door = Door("http", "websocket", site=Site([Route("GET", "/", whom)]), proxy_protocol=True)
         page = door.connect(PROXY_HOST)

@@ -24,7 +24,7 @@ from relay.wire.quic_link import APART, first_frame_bytes
 class Session(SynchronousTestCase):
     """The first stream."""
 
-    def test_both_forms(self):
+    def test_both_encodings_work(self):
         """Frames and lines, told apart by the first bytes as on TCP; the peer says that it came over QUIC."""
         world = World()
         client = Client(world).connect()
@@ -53,7 +53,7 @@ class Session(SynchronousTestCase):
         self.assertEqual(client.over, ("the peer ended the session's stream", True))
         self.assertEqual((world.port.connections, world.port.transports, world.listener_context.open), ({}, set(), 0))
 
-    def test_client_closes(self):
+    def test_client_close_reaches_core_immediately(self):
         """The core hears at once of a client that leaves, whichever way."""
         for leave in (lambda client: client.link.close(), lambda client: client.link.finish()):
             world = World()
@@ -105,7 +105,7 @@ class Session(SynchronousTestCase):
         transport.loosely(b"late", None)
         world.settle(1)
 
-    def test_handshake_timeout(self):
+    def test_stalled_handshake_times_out(self):
         """Who does not finish the handshake, or says nothing after it, is gone after the handshake time-out."""
         world = World()
         Client(world).start()
@@ -116,7 +116,7 @@ class Session(SynchronousTestCase):
         world.settle(11)
         self.assertEqual((world.port.transports, world.port.opening, world.listener_context.open), (set(), 0, 0))
 
-    def test_closed_before_a_word(self):
+    def test_silent_connection_closes_cleanly(self):
         """A connection whose client has said nothing can be closed in an orderly way, too."""
         world = World()
         client = Client(world).connect()
@@ -125,7 +125,7 @@ class Session(SynchronousTestCase):
         world.settle()
         self.assertEqual((world.port.transports, client.over is not None), (set(), True))
 
-    def test_another_protocol(self):
+    def test_other_alpn_is_rejected(self):
         """Who does not offer relay's ALPN is told so by TLS and gets nowhere."""
         world = World()
         client = Client(world, alpn="h3").connect()
@@ -152,7 +152,7 @@ class Session(SynchronousTestCase):
         self.assertEqual(first_frame_bytes(hello), 0)
         self.assertFalse(Client(World(), alpn=ALPN_MQTT).connect().complete)
 
-    def test_back_pressure(self):
+    def test_paused_client_is_limited_to_its_window(self):
         """A paused client can send no more than its window; when it goes on nothing is missing."""
         world = World(on_receive=lambda connection, message: None)
         client = Client(world).connect()
@@ -169,7 +169,7 @@ class Session(SynchronousTestCase):
         world.settle()
         self.assertEqual([message.name for message in world.heard], ["first", *map(str, range(30))])
 
-    def test_slow_client(self):
+    def test_slow_client_pauses_its_outbox(self):
         """A client that takes nothing pauses its outbox, and later lets it go on."""
         world = World(queue_bytes_max=200_000)
         client = Client(world).connect()
@@ -218,7 +218,7 @@ class Addresses(SynchronousTestCase):
         world.settle(3)
         self.assertEqual(len([message for message in client.frames if message.name == "c"]), 20)
 
-    def test_more_names(self):
+    def test_connection_ids_work_until_retired(self):
         """The client may use any connection id that it was given, and none after it was retired."""
         world = World()
         client = Client(world).connect()
@@ -244,7 +244,7 @@ class Addresses(SynchronousTestCase):
             self.assertTrue(all(client.complete for client in world.clients), retry)
             self.assertEqual(world.port.opening, 0)
 
-    def test_false_starts(self):
+    def test_invalid_initial_packets_count_as_load(self):
         """Datagrams that look like a beginning and cannot be opened are load, too, for a second."""
         world = World(retry_from=10)
         rng = random.Random(7)
@@ -260,7 +260,7 @@ class Addresses(SynchronousTestCase):
         world.give((start(), HOME))
         self.assertEqual(world.port.retries, 20)
 
-    def test_a_token_of_another(self):
+    def test_token_is_bound_to_address_and_time(self):
         """A token is worth nothing from another address, or too late."""
         world = World(retry="always")
         for place, wait_s in ((AWAY, 0), (HOME, 40)):
@@ -352,7 +352,7 @@ class Garbage(SynchronousTestCase):
             (set(), 0, {}),
         )
 
-    def test_in_an_open_connection(self):
+    def test_damaged_datagrams_do_not_affect_connection(self):
         """Bits that flip on the way, doubled and lost datagrams change nothing of what is heard."""
         world = World()
         client = Client(world).connect()

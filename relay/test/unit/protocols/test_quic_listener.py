@@ -93,7 +93,7 @@ class Listeners(SynchronousTestCase):
         ):  # fmt: skip
             self.assertEqual(self.found(**options), [said])
 
-    def test_without_the_package(self):
+    def test_missing_aioquic_is_reported(self):
         """One clear sentence where aioquic is not installed, for a listener and for a client."""
         with Without():
             (said,) = self.found()
@@ -121,7 +121,7 @@ class Listeners(SynchronousTestCase):
         self.assertEqual((contexts.current is after, contexts.reloads, contexts.failures), (True, 1, 1))
         self.flushLoggedErrors()
 
-    def test_key_log(self):
+    def test_key_log_is_opt_in_and_private(self):
         """Off by default; else the keys are written as Wireshark reads them, for the owner of the file alone."""
         self.assertIsNone(key_log(Quic().key_log))
         path = f"{self.folder}/keys.log"

@@ -36,7 +36,7 @@ class Apart(SynchronousTestCase):
         client.say(publication("first"))
         return world, client
 
-    def test_to_the_server(self):
+    def test_out_of_band_messages_reach_server(self):
         """Unreliable ones, independent ones, and an unreliable one that no packet holds."""
         world, client = self.both()
         for message in (unreliable(b"1"), independent(b"2"), unreliable(b"3" * 5000)):
@@ -46,7 +46,7 @@ class Apart(SynchronousTestCase):
         # The fake gate echoes on the session's stream.
         self.assertEqual(len(client.frames), 4)
 
-    def test_from_the_server(self):
+    def test_out_of_band_messages_reach_client(self):
         """The same, and one that is larger than the client takes on a stream: it goes on the session's."""
         world, client = self.both()
         peer = world.peers[0]
@@ -69,7 +69,7 @@ class Apart(SynchronousTestCase):
             world.settle()
         self.assertEqual(len(client.messages), 16 + 50)
 
-    def test_lost_and_doubled(self):
+    def test_only_stream_messages_are_retransmitted(self):
         """A lost datagram with an unreliable frame is not sent again; one on a stream is, and none comes twice."""
         world, client = self.both()
         peer = world.peers[0]
@@ -115,7 +115,7 @@ class Apart(SynchronousTestCase):
         peer.loose(encode_stream(independent()), None)
         self.assertEqual(world.port.dropped, 1)
 
-    def test_no_datagrams(self):
+    def test_client_without_datagrams_uses_session_stream(self):
         """A client that takes no DATAGRAM frames has everything on its session's stream, and all of it counts."""
         world = World()
         Client(world, datagrams=None).connect().say(publication())
@@ -131,7 +131,7 @@ class Apart(SynchronousTestCase):
             self.assertIsNotNone(client.over)
             self.assertEqual((len(world.heard), world.port.transports), (1, set()))
 
-    def test_while_paused(self):
+    def test_messages_wait_for_paused_client(self):
         """Messages apart wait for a paused client, in bounded number."""
         world, client = self.both()
         transport = world.gate.last.peer._io
@@ -145,7 +145,7 @@ class Apart(SynchronousTestCase):
         world.settle()
         self.assertEqual(len(world.heard), 1 + HELD_MESSAGES_MAX)
 
-    def test_before_the_hello(self):
+    def test_messages_before_hello_do_not_count(self):
         """Nothing apart counts before the session's stream has said something."""
         world = World()
         client = Client(world).connect()
@@ -184,7 +184,7 @@ class Resumption(SynchronousTestCase):
         client.link.send_apart(encode_stream(unreliable(b"apart")), None)
         return client, [datagram for datagram, _ in client.connection.datagrams_to_send(world.now())]
 
-    def test_the_hello_alone(self):
+    def test_only_hello_is_handled_as_early_data(self):
         """Early data are answered before the handshake is complete: the first frame; what follows waits for that."""
         world = World()
         ticket = self.first(world).tickets[0]
@@ -198,7 +198,7 @@ class Resumption(SynchronousTestCase):
         self.assertEqual((client.resumed, client.early), (True, True))
         self.assertEqual((world.port.resumed, world.port.early), (1, 1))
 
-    def test_a_replay(self):
+    def test_replayed_early_data_is_ignored(self):
         """A recorded first flight says nothing the second time, from the same address or another."""
         world = World()
         ticket = self.first(world).tickets[0]
@@ -215,7 +215,7 @@ class Resumption(SynchronousTestCase):
             self.assertEqual((world.port.opening, len(world.port.transports)), (0, 1))
         self.assertEqual(world.port.tickets.refused, 2)
 
-    def test_a_used_ticket(self):
+    def test_reused_ticket_gets_full_handshake(self):
         """Who shows a ticket again, honestly, gets a full handshake and what was said early arrives after it."""
         world = World()
         ticket = self.first(world).tickets[0]
@@ -227,7 +227,7 @@ class Resumption(SynchronousTestCase):
             self.assertEqual([message.name for message in client.frames][:2], ["hello", "more"])
             world.clients.remove(client)
 
-    def test_none_are_given(self):
+    def test_zero_tickets_max_disables_resumption(self):
         """With ``tickets_max: 0`` nobody comes back so."""
         world = World(tickets_max=0)
         client = Client(world).connect()
@@ -242,7 +242,7 @@ class Resumption(SynchronousTestCase):
         self.assertIsNone(world.port.tickets.take(clients[0].tickets[0].ticket))
         self.assertIsNotNone(world.port.tickets.take(clients[2].tickets[0].ticket))
 
-    def test_first_frames(self):
+    def test_end_of_hello_is_found_in_both_encodings(self):
         """Where the hello ends, in both forms."""
         frame = kinds.PREFACE + encode_stream(publication())
         self.assertEqual(first_frame_bytes(frame + b"more"), len(frame))

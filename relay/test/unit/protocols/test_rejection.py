@@ -60,7 +60,7 @@ class LimitTests(LogCase):
         door.attempt()
         self.assertIn("(and 1 more since the last such line)", self.warnings[1])
 
-    def test_not_for_long(self) -> None:
+    def test_rejected_connections_are_not_kept_long(self) -> None:
         """Who says nothing, or comes with too many others, is cut off."""
         door = Door(limits=Limits(connections_max=1))
         door.connect()
@@ -139,7 +139,7 @@ class HandTests(SynchronousTestCase):
         transport.feed(data)
         return transport
 
-    def test_unknown_kinds(self) -> None:
+    def test_unknown_kinds_get_suggestions(self) -> None:
         """Each with ``seq`` is answered, with the kind that was meant; errors have their name beside the number."""
         client = Core().guest("ann")
         for kind in (b'"publsh"', b"6", b"0", b"95"):
@@ -155,7 +155,7 @@ class HandTests(SynchronousTestCase):
 class RefusalTests(LogCase):
     """Others who are refused."""
 
-    def test_foreign_page(self) -> None:
+    def test_foreign_origin_is_explained_and_logged(self) -> None:
         """A browser's page of another site: the origin and the setting are in the log and in the answer."""
         door = Door("websocket")
         for _ in range(3):
@@ -165,7 +165,7 @@ class RefusalTests(LogCase):
         (line,) = self.warnings
         self.assertIn("pages from https://shop.example may not connect here; websocket.origins", line)
 
-    def test_declined_compression(self) -> None:
+    def test_unusable_compression_offer_is_declined(self) -> None:
         """An offer of permessage-deflate that cannot be taken is declined, and the client comes in."""
         for offer in (
             "permessage-deflate; server_max_window_bits=8", "permessage-deflate; unheard_of", "x-unknown",

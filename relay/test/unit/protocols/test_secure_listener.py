@@ -81,7 +81,7 @@ class Channel(SynchronousTestCase):
             client.say(binary_stream(publication()), step)
             self.assertEqual(client.heard(), encode_stream(publication()))
 
-    def test_the_peer(self):
+    def test_peer_has_transport_label_and_key(self):
         """The core sees the transport's label and the key that was proved."""
         one = door()
         Client(one, OWN).say(binary_stream(publication()))
@@ -100,14 +100,14 @@ class Channel(SynchronousTestCase):
             self.assertEqual(len(one.gate.connections), int(plain))
             self.assertEqual((transport.ended, one.listener_context.unknown), ("", 0) if plain else ("lost", 1))
 
-    def test_inside_only_streams(self):
+    def test_only_stream_protocols_run_inside_channel(self):
         """There is no second channel inside, and nothing else that the listener does not speak."""
         for data in (PREFACE + b"\0\x24", b"GET / HTTP/1.1\r\n\r\n"):
             client = Client(door())
             client.say(data)
             self.assertEqual(client.transport.ended, "lost")
 
-    def test_broken_handshakes(self):
+    def test_broken_handshakes_are_closed_and_counted(self):
         """Garbage, a length of nothing or too much, a hello of another version: closed, and counted."""
         good = ClientHandshake(bytes(range(2, 34)), lambda _: True).hello
         long = (MESSAGE_BYTES_MAX + 1).to_bytes(2)
@@ -132,7 +132,7 @@ class Channel(SynchronousTestCase):
         one.pass_time(1.1)
         self.assertEqual((transport.ended, one.listener_context.expired), ("aborted", 1))
 
-    def test_a_changed_record(self):
+    def test_tampered_record_ends_connection(self):
         """It ends the connection at once; the core hears of a loss, so that the session may be resumed."""
         one = door()
         client = Client(one)
@@ -156,7 +156,7 @@ class Channel(SynchronousTestCase):
             text, clean = connection.ends[0]
             self.assertEqual((clean, str(ConnectionLost("the secure channel was cut off")) in text), (said, not said))
 
-    def test_our_end(self):
+    def test_close_flushes_output_and_half_closes(self):
         """A closed peer gets what waits, then the last word; our half is closed, what still comes is read."""
         one = door()
         client = Client(one)
@@ -192,13 +192,13 @@ class Files(SynchronousTestCase):
         """A directory of its own."""
         self.folder = Path(self.mktemp())
 
-    def test_made_once(self):
+    def test_key_is_created_once_and_private(self):
         """A node's key is made at the first start, for its owner only, and stays."""
         key = load_identity(self.folder)
         self.assertEqual(load_identity(self.folder), key)
         self.assertEqual(stat.S_IMODE(os.stat(self.folder / "identity.key").st_mode), 0o600)
 
-    def test_cannot_be_used(self):
+    def test_unusable_key_file_is_reported(self):
         """Something else in the file, or no right to it, is one sentence that names the file."""
         self.folder.mkdir()
         file = self.folder / "identity.key"
@@ -211,7 +211,7 @@ class Files(SynchronousTestCase):
         file.mkdir()
         self.assertIn("directory", str(self.assertRaises(ConfigError, load_identity, self.folder)))
 
-    def test_known_keys(self):
+    def test_known_keys_persist(self):
         """What was taken at first use is there for the next process; a broken file is told, not overwritten."""
         file = self.folder / "relay" / "known_keys.json"
         known = KnownKeys(file)
@@ -233,7 +233,7 @@ class Users(SynchronousTestCase):
         peer.key = key
         return peer
 
-    def test_who_has_the_key(self):
+    def test_key_authenticates_only_its_user(self):
         """The key's user; nobody for another key, and for a hello that names another user or brings another proof."""
         key = b64encode(public_identity(OWN)).decode()
         asked = KeyAuthenticator((KeyUser(name="ann", key=key, realm="r", subscriptions=("room.1",)),))

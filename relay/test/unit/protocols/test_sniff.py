@@ -28,13 +28,13 @@ class SniffTests(SynchronousTestCase):
         for name, data in SAMPLES.items():
             self.assertEqual(sniff.sniff(data, EVERYTHING), name)
 
-    def test_all_methods(self):
+    def test_every_http_method_is_detected(self):
         """Every method that a client may use first is HTTP; one in small letters is not."""
         for method in (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH"):
             self.assertEqual(sniff.sniff(method + b" /", EVERYTHING), sniff.HTTP)
         self.assertEqual(sniff.sniff(b"get / ", EVERYTHING), sniff.UNKNOWN)
 
-    def test_more_needed(self):
+    def test_partial_prefix_is_undecided(self):
         """The beginning of a prefix, down to no byte at all, is undecided."""
         for prefixes in PREFIXES.values():
             for prefix in prefixes:
@@ -46,7 +46,7 @@ class SniffTests(SynchronousTestCase):
         for data in (b"\x00", b"\xd2RLX", b"GEX", b"\x16\x02", b" {", b"\r\n", b"SSH-2.0"):
             self.assertEqual(sniff.sniff(data, EVERYTHING), sniff.UNKNOWN, data)
 
-    def test_only_allowed(self):
+    def test_disabled_protocol_is_unknown(self):
         """A protocol that the listener does not have is unknown there."""
         for name, data in SAMPLES.items():
             others = tuple(each for each in EVERYTHING if each != name)
@@ -65,7 +65,7 @@ class SniffTests(SynchronousTestCase):
         st.sets(st.sampled_from(EVERYTHING)),
         st.binary(max_size=4),
     )
-    def test_a_decision_stands(self, data, allowed, more):
+    def test_more_bytes_never_change_decision(self, data, allowed, more):
         """Any bytes give one of the allowed names, unknown or undecided; further bytes never change a decision, and
         16 bytes always decide."""
         found = sniff.sniff(data, allowed)

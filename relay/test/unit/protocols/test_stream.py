@@ -68,7 +68,7 @@ class FirstBytesTests(SynchronousTestCase):
             transport.feed(binary_stream())
             self.assertEqual((door.gate.last.peer.transport, transport.nodelay), (label, label == "tcp"))
 
-    def test_nagle_stays(self):
+    def test_nodelay_false_keeps_nagle(self):
         """``nodelay: false`` leaves it on."""
         self.assertFalse(Door(nodelay=False).connect().nodelay)
 
@@ -90,7 +90,7 @@ class FirstBytesTests(SynchronousTestCase):
         transport.feed(b"SSH-2.0-x\r\n")
         self.assertEqual((transport.ended, door.listener_context.unknown, door.gate.connections), ("lost", 1, []))
 
-    def test_http_without_http(self):
+    def test_http_client_is_told_that_http_is_disabled(self):
         """A protocol that the listener does not have is unknown there; who speaks HTTP is told."""
         door = Door("relay")
         transport = door.connect()
@@ -98,7 +98,7 @@ class FirstBytesTests(SynchronousTestCase):
         self.assertEqual((transport.ended, door.listener_context.unknown, door.gate.connections), ("lost", 1, []))
         self.assertTrue(transport.value().startswith(b"HTTP/1.1 400 "))
 
-    def test_after_unknown(self):
+    def test_input_after_unknown_protocol_is_ignored(self):
         """What comes after it is not looked at again: TLS delivers until the other side has closed."""
         door = Door()
         transport = door.connect()
@@ -109,7 +109,7 @@ class FirstBytesTests(SynchronousTestCase):
 
     @settings(max_examples=60, deadline=None)
     @given(st.sampled_from([binary_stream, json_lines]), st.lists(st.integers(1, 40), max_size=30))
-    def test_any_chunks(self, form, sizes):
+    def test_messages_are_independent_of_chunking(self, form, sizes):
         """However the bytes are cut, the core gets the same messages."""
         door = Door()
         transport = door.connect()
@@ -122,7 +122,7 @@ class FirstBytesTests(SynchronousTestCase):
 
     @settings(max_examples=150, deadline=None)
     @given(st.binary(max_size=64), st.sampled_from([b"", kinds.PREFACE, b"{", binary_stream(publication())]))
-    def test_garbage(self, data, begin):
+    def test_garbage_closes_only_its_connection(self, data, begin):
         """Any bytes at worst close this connection: nothing is raised, and the next connection works."""
         door = Door()
         transport = door.connect()
@@ -138,7 +138,7 @@ class FirstBytesTests(SynchronousTestCase):
 class SilenceTests(SynchronousTestCase):
     """Connections that say nothing, or nearly nothing."""
 
-    def test_ten_thousand(self):
+    def test_ten_thousand_silent_connections_time_out(self):
         """10 000 silent connections are cut off at the handshake time-out, and none before; nothing is left of them."""
         door = Door(timing=Timing(handshake_timeout_s=3.0), limits=Limits(connections_per_address_max=10_000))
         for _ in range(10_000):
@@ -148,7 +148,7 @@ class SilenceTests(SynchronousTestCase):
         door.pass_time(1.0)
         self.assertEqual((door.listener_context.open, door.listener_context.expired, len(door.wheel)), (0, 10_000, 0))
 
-    def test_one_address(self):
+    def test_silent_connections_count_for_their_address(self):
         """Connections that have said nothing count for their address, too; one that is gone makes room."""
         door = Door(limits=Limits(connections_per_address_max=3))
         first = door.connect()
@@ -159,7 +159,7 @@ class SilenceTests(SynchronousTestCase):
         door.connect()
         self.assertEqual((door.listener_context.refused, sum(door.listener_context.addresses.counts.values())), (1, 3))
 
-    def test_a_byte_a_second(self):
+    def test_trickling_bytes_do_not_extend_timeout(self):
         """A byte now and then does not prolong the time."""
         door = Door(timing=Timing(handshake_timeout_s=3.0))
         transport = door.connect()
@@ -168,7 +168,7 @@ class SilenceTests(SynchronousTestCase):
             door.pass_time(1.0)
         self.assertEqual((transport.ended, door.listener_context.open), ("aborted", 0))
 
-    def test_a_peer_is_the_cores_business(self):
+    def test_core_handles_timeouts_once_peer_exists(self):
         """As soon as there is a peer, the core watches the time."""
         door = Door(timing=Timing(handshake_timeout_s=3.0))
         transport = door.connect()
@@ -176,7 +176,7 @@ class SilenceTests(SynchronousTestCase):
         door.pass_time(10)
         self.assertEqual((transport.ended, len(door.wheel)), ("", 0))
 
-    def test_left_early(self):
+    def test_early_close_leaves_no_timer(self):
         """A connection that ends by itself leaves no timer behind."""
         door = Door()
         door.connect().lose()
@@ -196,13 +196,13 @@ class AdmissionTests(SynchronousTestCase):
             ([(CLIENT.host, "test")], 1, 0),
         )
 
-    def test_unnamed_listener(self):
+    def test_unnamed_listener_is_named_by_address(self):
         """A listener without a name is known by its address."""
         door = Door(name="")
         door.connect()
         self.assertEqual(door.gate.asked, [(CLIENT.host, "tcp:0")])
 
-    def test_connections_max(self):
+    def test_connection_limit_counts_handshakes(self):
         """Connections count from the first byte on, not only when they are peers; one that ends makes room."""
         door = Door(limits=Limits(connections_max=3))
         for _ in range(3):
@@ -211,7 +211,7 @@ class AdmissionTests(SynchronousTestCase):
         door.transports[0].lose()
         self.assertNotIsInstance(door.connect().protocol, RejectionProtocol)
 
-    def test_accept_rate(self):
+    def test_connections_over_accept_rate_are_closed(self):
         """More than ``accepts_per_s_max`` at once are closed; a second later as many may come again."""
         door = Door(limits=Limits(accepts_per_s_max=10))
 
@@ -223,13 +223,13 @@ class AdmissionTests(SynchronousTestCase):
         door.clock.advance(1.0)
         self.assertIn(let_in(), (9, 10, 11))
 
-    def test_no_longer_accepting(self):
+    def test_stopped_listener_accepts_nothing(self):
         """A listener that stops accepts nobody, whatever the reactor still hands over."""
         door = Door()
         door.factory.accepting = False
         self.assertIsNone(door.attempt())
 
-    def test_gate_fails(self):
+    def test_gate_error_refuses_connection(self):
         """An error in the gate refuses the connection, and is logged."""
         door = Door()
         door.gate.asked = None  # type: ignore[assignment]  # so that asking it fails
@@ -249,7 +249,7 @@ class ConversationTests(SynchronousTestCase):
         door.turn()
         self.assertEqual(transport.take(), b"".join(map(encode_stream, MESSAGES)))
 
-    def test_slow_reader(self):
+    def test_output_waits_for_full_transport(self):
         """While the transport is full nothing is written; afterwards all is, in order."""
         door = Door(on_receive=echo)
         transport = door.connect()
@@ -281,7 +281,7 @@ class ConversationTests(SynchronousTestCase):
             transport.feed(encode(publication(body=b"x" * 100_000)))
             self.assertIsInstance(door.gate.last.errors[0], FrameTooLarge)
 
-    def test_broken_input(self):
+    def test_frames_before_bad_input_are_delivered(self):
         """What was whole before the mistake is delivered; the core hears of it once; the rest is forgotten."""
         door = Door()
         transport = door.connect()
@@ -292,7 +292,7 @@ class ConversationTests(SynchronousTestCase):
         self.assertEqual([type(each) for each in connection.errors], [RemoteProtocolError])
         self.assertEqual((connection.peer.ended, transport.ended), ("closed: protocol", "half"))
 
-    def test_nothing_after_close(self):
+    def test_nothing_is_delivered_after_close(self):
         """When the core closes in the middle of a read, what stands behind in it is not delivered."""
 
         def close(connection: Any, message: Message) -> None:
@@ -304,7 +304,7 @@ class ConversationTests(SynchronousTestCase):
             door.connect().feed(form(*MESSAGES))
             self.assertEqual(door.gate.last.names, ["one", "two"])
 
-    def test_the_end(self):
+    def test_close_is_reported_once(self):
         """The core hears of the end once, and the connection is not counted any more."""
         door = Door()
         transport = door.connect()
@@ -312,7 +312,7 @@ class ConversationTests(SynchronousTestCase):
         transport.lose()
         self.assertEqual(([clean for _, clean in door.gate.last.ends], door.listener_context.open), ([True], 0))
 
-    def test_nothing_left(self):
+    def test_closed_connection_is_freed(self):
         """First the object that looked at the first bytes goes, and with the connection everything else."""
         door = Door()
         transport = door.connect()
@@ -324,7 +324,7 @@ class ConversationTests(SynchronousTestCase):
         transport.lose()
         self.assertEqual((dialect_of.connection, dialect_of.transport, peer._io), (None, None, None))
 
-    def test_our_mistake(self):
+    def test_internal_error_closes_only_its_connection(self):
         """An exception of ours is logged and closes this connection with ``internal``; the others go on."""
         door = Door(on_receive=fail_at("two"))
         other = door.connect()
@@ -335,7 +335,7 @@ class ConversationTests(SynchronousTestCase):
         other.feed(encode_stream(MESSAGES[2]))
         self.assertEqual(door.gate.connections[0].names, ["one", "three"])
 
-    def test_our_mistake_at_the_beginning(self):
+    def test_internal_error_on_connect_is_contained(self):
         """The same when the core cannot take the peer."""
         door = Door()
         door.gate.connections = None  # type: ignore[assignment]  # so that introducing a peer fails
@@ -346,7 +346,7 @@ class ConversationTests(SynchronousTestCase):
         transport.lose()
         self.assertEqual(door.listener_context.open, 0)
 
-    def test_our_mistake_at_the_end(self):
+    def test_internal_error_on_disconnect_is_contained(self):
         """The same when the core cannot let go of it."""
         door = Door()
         transport = door.connect()

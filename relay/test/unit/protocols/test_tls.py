@@ -189,7 +189,7 @@ class FilesTests(TlsCase):
         for name in ("certificate", "key", "client_ca"):
             self.assertIn("nowhere: No such file", self.refused(**{name: self.path("nowhere")}))
 
-    def test_not_pem(self):
+    def test_non_pem_file_is_reported(self):
         """A file with something else in it."""
         junk = self.write("junk", b"no certificate")
         for name in ("certificate", "key", "client_ca"):
@@ -199,12 +199,12 @@ class FilesTests(TlsCase):
         """A directory in place of a file."""
         self.assertIn(self.directory, self.refused(certificate=self.directory))
 
-    def test_wrong_key(self):
+    def test_mismatched_key_is_reported(self):
         """A key that belongs to another certificate."""
         _, other = self.install(self.authority.issue("other"), "other")
         self.assertIn(f"{other}: not the private key of {self.certificate}", self.refused(key=other))
 
-    def test_encrypted_key(self):
+    def test_encrypted_key_needs_configured_password(self):
         """Nothing is asked at the terminal: without its password the key is refused, with it used."""
         plain = serialization.load_pem_private_key(Path(self.key).read_bytes(), None)
         form = serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(b"open sesame")
@@ -214,7 +214,7 @@ class FilesTests(TlsCase):
         for key in (path, self.key):
             context_of(Tls(certificate=self.certificate, key=key, key_password="open sesame"))
 
-    def test_required_of_nobody(self):
+    def test_required_client_certificate_needs_authority(self):
         """Client certificates required, and no authority named."""
         self.assertIn("client_ca", self.refused(client_required=True))
 
@@ -256,7 +256,7 @@ class ConnectionTests(TlsCase):
         self.assertEqual(client.tls.get_protocol_version_name(), "TLSv1.2")
         self.assertRaises(SSL.Error, TlsClient(self.door().connect(), version=SSL.TLS1_1_VERSION).pump)
 
-    def test_application_protocol(self):
+    def test_alpn_is_optional_but_must_match(self):
         """relay's own is one, and none is needed; a client that speaks only others is told so by an alert."""
         for spoken, chosen in (((b"relay/1",), b"relay/1"), ((), b"")):
             client = TlsClient(self.door().connect(), spoken=spoken)
@@ -265,7 +265,7 @@ class ConnectionTests(TlsCase):
         error = self.assertRaises(SSL.Error, TlsClient(self.door().connect(), spoken=(b"h2",)).pump)
         self.assertIn("no application protocol", str(error))
 
-    def test_alpn_name_mqtt(self):
+    def test_mqtt_alpn_needs_mqtt_listener(self):
         """The name is accepted by listeners that have MQTT, and by no others."""
         door = self.door()
         self.assertRaises(SSL.Error, TlsClient(door.connect(), spoken=(b"mqtt",)).pump)
@@ -275,14 +275,14 @@ class ConnectionTests(TlsCase):
         client.pump()
         self.assertEqual(client.tls.get_alpn_proto_negotiated(), b"mqtt")
 
-    def test_plain_text(self):
+    def test_plain_text_is_rejected(self):
         """Plain text on a listener with TLS is no protocol of it."""
         door = self.door()
         transport = door.connect()
         transport.feed(binary_stream(publication()))
         self.assertEqual((transport.ended, door.gate.connections), ("lost", []))
 
-    def test_plain_text_beside_it(self):
+    def test_plain_text_can_share_port_with_tls(self):
         """Where it is allowed, plain text and TLS are told apart on one port."""
         door = self.door()
         door.listener_context.plain = True
@@ -290,13 +290,13 @@ class ConnectionTests(TlsCase):
         TlsClient(door.connect()).send(binary_stream())
         self.assertEqual([each.peer.transport for each in door.gate.connections], ["tcp", "tls"])
 
-    def test_tls_without_tls(self):
+    def test_tls_on_plain_listener_is_rejected(self):
         """TLS on a listener without it neither."""
         transport = Door("relay", "websocket").connect()
         transport.feed(b"\x16\x03\x01\x00\x05hello")
         self.assertEqual(transport.ended, "lost")
 
-    def test_garbage_in_the_handshake(self):
+    def test_handshake_garbage_closes_without_logging(self):
         """What begins like TLS and is none ends the connection, without a log entry."""
         door = self.door()
         for data in (b"\x16\x03\x01\x00\x05hello", b"\x16\x03\x03\xff\xff" + b"x" * 70_000):
@@ -306,7 +306,7 @@ class ConnectionTests(TlsCase):
             transport.settle()
         self.assertEqual(door.listener_context.open, 0)
 
-    def test_silence_in_the_handshake(self):
+    def test_stalled_handshake_times_out(self):
         """The handshake time-out counts from the first byte to the first message inside of TLS."""
         door = self.door(timing=Timing(handshake_timeout_s=3.0))
         silent, greeting, talking = door.connect(), door.connect(), door.connect()
@@ -318,7 +318,7 @@ class ConnectionTests(TlsCase):
         self.assertEqual([each.ended for each in (silent, greeting, talking)], ["aborted"] * 3)
         self.assertEqual(door.listener_context.open, 0)
 
-    def test_we_close(self):
+    def test_last_frame_arrives_before_tls_close(self):
         """The last frame arrives, then TLS is closed; who does not answer that is cut off."""
         for answers in (True, False):
             door = self.door()
@@ -351,7 +351,7 @@ class ConnectionTests(TlsCase):
         peer.resume("rate")
         self.assertEqual(client.transport.producerState, "producing")
 
-    def test_behind_a_proxy(self):
+    def test_proxy_header_precedes_tls(self):
         """A proxy that passes TLS through sends its header before it."""
         door = self.door(proxy_protocol=True)
         transport = door.connect()
@@ -414,7 +414,7 @@ class ReloadTests(TlsCase):
         client.pump()
         return client.server_name
 
-    def test_new_certificate(self):
+    def test_new_certificate_is_reloaded(self):
         """A new certificate is served within ``reload_check_s``; connections that exist go on."""
         old = TlsClient(self.listener.connect())
         old.send(binary_stream(publication("one")))
@@ -425,7 +425,7 @@ class ReloadTests(TlsCase):
         old.send(encode_stream(publication("two")))
         self.assertEqual(self.listener.gate.connections[0].names, ["one", "two"])
 
-    def test_renamed_over(self):
+    def test_replaced_file_is_reloaded_despite_older_time(self):
         """A file that another was renamed to is seen, too, though its time is older."""
         for name, data in zip(("server.crt", "server.key"), self.authority.issue("new.example"), strict=True):
             path = self.write("new", data)
@@ -439,7 +439,7 @@ class ReloadTests(TlsCase):
         self.listener.pass_time(35)
         self.assertEqual((self.contexts.reloads, self.contexts.failures), (0, 0))
 
-    def test_half_written(self):
+    def test_mismatched_files_keep_old_certificate(self):
         """While key and certificate do not fit, the old ones are served; when they do, the new ones."""
         certificate, key = self.authority.issue("new.example")
         self.write("server.crt", certificate)
@@ -455,7 +455,7 @@ class ReloadTests(TlsCase):
         self.listener.pass_time(10)
         self.assertEqual((self.served(), self.contexts.failures), ("relay.example", 1))
 
-    def test_other_files(self):
+    def test_new_configuration_applies_only_if_usable(self):
         """Another configuration counts at once; one that cannot be used changes nothing."""
         certificate, key = self.install(self.authority.issue("other.example"), "other")
         self.assertRaises(ConfigError, self.contexts.configure, Tls(certificate=certificate, key=self.key))

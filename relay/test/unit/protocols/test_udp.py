@@ -149,7 +149,7 @@ class Client:
 class Opening(SynchronousTestCase):
     """Before there is a connection."""
 
-    def test_a_cookie_first(self):
+    def test_hello_without_cookie_gets_stateless_retry(self):
         """Without its cookie an address gets a retry, shorter than a third of its hello, and leaves nothing behind."""
         post = Post()
         hello = packets.encode_hello(packets.Hello(b"nonce 01"), packets.HELLO_BYTES_MIN)
@@ -221,7 +221,7 @@ class Opening(SynchronousTestCase):
         client.say(publication())
         self.assertEqual(len(client.frames), 2)
 
-    def test_secure_and_plain(self):
+    def test_plain_connections_need_opt_in(self):
         """Without the channel nobody comes in, unless the listener says so."""
         for plain in (False, True):
             post = Post(secure=True, plain=plain)
@@ -254,7 +254,7 @@ class Talking(SynchronousTestCase):
             client.flush()
             self.assertEqual([frame.name for frame in client.frames], [message.name for message in messages])
 
-    def test_lost_and_sent_again(self):
+    def test_lost_reply_is_retransmitted(self):
         """An answer that is lost is sent again by the clock."""
         post = Post()
         client = Client(post)
@@ -265,7 +265,7 @@ class Talking(SynchronousTestCase):
         client.hear(post.wire.take())
         self.assertEqual(client.frames, [publication()])
 
-    def test_given_up(self):
+    def test_unacknowledging_client_is_lost(self):
         """A client that acknowledges nothing is lost after a while; not as an orderly end, so that it may resume."""
         post = Post(Udp(give_up_s=2.0))
         client = Client(post)
@@ -276,7 +276,7 @@ class Talking(SynchronousTestCase):
         self.assertEqual(post.port.connections, {})
         self.assertEqual(post.door.listener_context.open, 0)
 
-    def test_what_may_be_lost(self):
+    def test_unreliable_frames_are_sent_once(self):
         """Unreliable frames go out once, latest ones too; one that does not fit is dropped and counted."""
         post = Post()
         client = Client(post)
@@ -297,7 +297,7 @@ class Talking(SynchronousTestCase):
         client.flush()
         self.assertEqual(post.names, ["loose"])
 
-    def test_too_large(self):
+    def test_oversized_frame_is_reported(self):
         """What does not fit is told: an answer as an error, an event as one frame left out."""
         post = Post()
         client = Client(post)
@@ -312,7 +312,7 @@ class Talking(SynchronousTestCase):
         self.assertEqual((error.kind, error.seq, error.get(kinds.ERROR_CODE)), (kinds.ERROR, 7, 11))
         self.assertEqual((gap.kind, gap.get(kinds.SKIPPED)), (kinds.PONG, 1))
 
-    def test_back_pressure(self):
+    def test_full_window_pauses_outbox(self):
         """When too much waits for the window the outbox is paused; acknowledgements let it go on."""
         post = Post(Udp(queue_bytes_max=2000, window_max=8))
         client = Client(post)
@@ -351,7 +351,7 @@ class Talking(SynchronousTestCase):
             client.link.timer(post.clock.seconds())
         self.assertEqual(post.names, ["first", *(f"n{number}" for number in range(count))])
 
-    def test_a_paused_client_is_heard(self):
+    def test_paused_clients_acks_are_processed(self):
         """What a client acknowledges counts though its frames are not taken: it is not given up for what it has."""
         post = Post(Udp(give_up_s=2.0))
         client = Client(post)
@@ -403,7 +403,7 @@ class Talking(SynchronousTestCase):
 class Ending(SynchronousTestCase):
     """Connections that are over."""
 
-    def test_the_client_ends(self):
+    def test_client_close_ends_connection_immediately(self):
         """Its last packet ends the connection at once."""
         post = Post()
         client = Client(post)
@@ -411,7 +411,7 @@ class Ending(SynchronousTestCase):
         post.give(client.head + client.link.end())
         self.assertEqual((post.port.connections, post.door.gate.connections[0].ends[0][1]), ({}, True))
 
-    def test_we_end(self):
+    def test_server_close_waits_for_acknowledgements(self):
         """What waits is acknowledged first, then the end is said; later packets are told that it is gone."""
         post = Post()
         client = Client(post)
@@ -430,7 +430,7 @@ class Ending(SynchronousTestCase):
         (gone,) = post.give(client.head + bytes(CONTENT_BYTES))
         self.assertEqual(gone, bytes((packets.GONE,)) + client.connection)
 
-    def test_the_listener_stops(self):
+    def test_stopped_listener_keeps_existing_connections(self):
         """New ones are not taken, those that are there go on; the socket closes after the last."""
         post = Post()
         client = Client(post)

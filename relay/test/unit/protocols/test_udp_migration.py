@@ -12,7 +12,7 @@ from relay.wire.binary import encode_frame, encode_stream
 class Moving(SynchronousTestCase):
     """A client's address changes."""
 
-    def test_goes_on(self):
+    def test_connection_continues_from_new_address(self):
         """From another address the connection goes on; the new one is asked to prove that it receives."""
         for secure in (False, True):
             post = Post(secure=secure)
@@ -26,7 +26,7 @@ class Moving(SynchronousTestCase):
             transport = next(iter(post.port.connections.values()))
             self.assertEqual((transport.place, transport.unproven, post.port.moved), (AWAY, False, 1))
 
-    def test_three_times_at_most(self):
+    def test_unverified_address_gets_at_most_triple(self):
         """Until it has proven itself a new address gets three times what came from there, whatever is to be sent."""
         post = Post()
         client = Client(post)

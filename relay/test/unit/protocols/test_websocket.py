@@ -98,12 +98,12 @@ class HandshakeTests(SynchronousTestCase):
         self.assertIn(b"Sec-WebSocket-Protocol: relay.v1.bin\r\n", response)
         self.assertNotIn(b"Extensions", response)
 
-    def test_first_known_subprotocol(self):
+    def test_first_known_subprotocol_is_chosen(self):
         """Of several subprotocols the first that is known counts, in the client's order."""
         response = self.response(request_head(subprotocol="mqtt, relay.v1.json, relay.v1.bin"))
         self.assertIn(b"Sec-WebSocket-Protocol: relay.v1.json\r\n", response)
 
-    def test_no_subprotocol(self):
+    def test_missing_subprotocol_lists_supported_ones(self):
         """A client that names none of ours is told which there are."""
         for subprotocol in ("", "mqtt"):
             response = self.response(request_head(subprotocol=subprotocol))
@@ -127,7 +127,7 @@ class HandshakeTests(SynchronousTestCase):
         unlisted = request_head(headers={"Origin": "https://other.test"})
         self.assertEqual(status_of(self.response(unlisted, websocket=listed)), 403)
 
-    def test_bad_requests(self):
+    def test_invalid_handshake_gets_http_error(self):
         """What is no handshake gets an HTTP error with a sentence, and the connection is closed."""
         for headers, status in (
             ({"Sec-WebSocket-Key": None}, 400),
@@ -154,13 +154,13 @@ class HandshakeTests(SynchronousTestCase):
         response = self.response(request_head(headers={"Sec-WebSocket-Version": "25"}))
         self.assertIn(b"Sec-WebSocket-Version: 13\r\n", response)
 
-    def test_large_head(self):
+    def test_oversized_headers_are_refused(self):
         """A head over ``request_bytes_max`` is refused, whether its end has come or not."""
         for end in (b"", b"\r\n\r\n"):
             response = self.response(b"GET /ws HTTP/1.1\r\nX: " + b"x" * 20_000 + end)
             self.assertEqual(status_of(response), 431)
 
-    def test_slow_head(self):
+    def test_slow_headers_time_out(self):
         """A head that is not complete within the handshake time-out ends the connection."""
         listener = door(timing=Timing(handshake_timeout_s=3.0))
         transport = listener.connect()
@@ -169,7 +169,7 @@ class HandshakeTests(SynchronousTestCase):
             listener.pass_time(0.4)
         self.assertEqual((transport.ended, listener.listener_context.open), ("aborted", 0))
 
-    def test_refused_and_still_there(self):
+    def test_rejected_client_that_stays_is_aborted(self):
         """One that was refused and does not let the connection close is cut off."""
         listener = door(timing=Timing(handshake_timeout_s=3.0))
         transport = listener.connect()
@@ -256,7 +256,7 @@ class ConversationTests(SynchronousTestCase):
         assert websockets is not None and websockets._autobahn is not None
         self.assertEqual(websockets._autobahn.countConnections, 0)
 
-    def test_nothing_left(self):
+    def test_closed_connection_has_no_reference_cycles(self):
         """A connection that is over, whatever it was, is gone without the collector's help."""
         listener = compressing()
         heads = (
@@ -320,7 +320,7 @@ class ConversationTests(SynchronousTestCase):
         self.transport.feed(bytes(first) + client_frame(PING, b"", MASK) + second)
         self.assertEqual(self.door.gate.last.names, NAMES[:1])
 
-    def test_client_closes(self):
+    def test_client_close_is_echoed(self):
         """A close is answered with its code, our half is closed, and the core hears that it was orderly."""
         self.transport.feed(websocket_frames(*MESSAGES) + client_frame(CLOSE, close_payload(1001, "moving"), MASK))
         self.assertEqual((closing(self.transport), self.transport.ended), ((1001, ""), "half"))
@@ -332,13 +332,13 @@ class ConversationTests(SynchronousTestCase):
         self.transport.feed(client_frame(CLOSE, b"", MASK))
         self.assertEqual(self.transport.take(), server_frame(CLOSE, b""))
 
-    def test_nothing_after_its_close(self):
+    def test_input_after_close_is_not_delivered(self):
         """What a client sends after its close is not delivered."""
         self.transport.feed(client_frame(CLOSE, b"", MASK) + websocket_frames(*MESSAGES))
         self.transport.feed(websocket_frames(*MESSAGES))
         self.assertEqual(self.door.gate.last.names, [])
 
-    def test_close_codes(self):
+    def test_close_code_encodes_reason(self):
         """We close with 1000 for normal, else with 4000 and the reason; the text is cut to what a frame holds."""
         for reason, (name, _) in kinds.CLOSE_REASONS.items():
             transport = opened(self.door)
@@ -348,7 +348,7 @@ class ConversationTests(SynchronousTestCase):
         self.door.gate.last.peer.close(kinds.KICKED, "ü" * 100)
         self.assertEqual(closing(transport), (4005, "ü" * 61))
 
-    def test_wrong_opcode(self):
+    def test_wrong_opcode_is_protocol_error(self):
         """Text where binary was agreed, and binary where text was, break the protocol."""
         for subprotocol, opcode in ((kinds.SUBPROTOCOL_BINARY, TEXT), (kinds.SUBPROTOCOL_JSON, BINARY)):
             transport = opened(self.door, subprotocol)
@@ -356,7 +356,7 @@ class ConversationTests(SynchronousTestCase):
             self.assertIsInstance(self.door.gate.last.errors[0], RemoteProtocolError)
             self.assertEqual(closing(transport)[0], 4000 + kinds.PROTOCOL)
 
-    def test_broken_frames(self):
+    def test_invalid_frames_close_connection(self):
         """Frames against the rules, and payloads that are no frames of ours, end it; what came before is delivered."""
         for broken in (server_frame(BINARY, b"unmasked"), b"\x83\x80" + MASK, client_frame(BINARY, b"short", MASK)):
             transport = opened(self.door)
@@ -365,7 +365,7 @@ class ConversationTests(SynchronousTestCase):
             self.assertEqual(len(self.door.gate.last.errors), 1)
             self.assertEqual(closing(transport)[0], 4000 + kinds.PROTOCOL)
 
-    def test_large_messages(self):
+    def test_oversized_message_closes_connection(self):
         """A message over ``message_bytes_max``, or over the frame limit, ends it before it is kept."""
         listener = door(websocket=WebSocket(message_bytes_max=70_000), limits=Limits(frame_bytes_max=2000))
         for header in (b"\x82\xff" + (70_001).to_bytes(8), b"\x82\xff" + (2**62).to_bytes(8)):
@@ -378,7 +378,7 @@ class ConversationTests(SynchronousTestCase):
         self.assertEqual(len(listener.gate.last.messages), 1)
         self.assertEqual(closing(transport)[0], 4000 + kinds.TOO_LARGE)
 
-    def test_our_mistake(self):
+    def test_internal_error_closes_connection(self):
         """An exception of ours is logged and closes this connection."""
 
         def mistake(connection: Any, message: Message) -> None:
@@ -412,7 +412,7 @@ class ConversationTests(SynchronousTestCase):
 class SharedPortTests(SynchronousTestCase):
     """WebSocket beside other protocols."""
 
-    def test_one_port(self):
+    def test_one_port_serves_all_protocols(self):
         """All forms on one listener, each found by its first bytes."""
         listener = Door("relay", "http", "websocket", site=Site())
         opened(listener).feed(websocket_frames(*MESSAGES))
@@ -420,14 +420,14 @@ class SharedPortTests(SynchronousTestCase):
         listener.connect().feed(b"{")
         self.assertEqual([each.peer.transport for each in listener.gate.connections], ["ws", "tcp", "tcp"])
 
-    def test_only_http(self):
+    def test_http_only_listener_ignores_upgrade(self):
         """Without ``websocket`` an upgrade is a request like others: it gets the page, not a WebSocket."""
         listener = Door("http", site=Site())
         transport = listener.connect()
         transport.feed(request_head())
         self.assertIn(b" 404 ", transport.take())
 
-    def test_configured_again(self):
+    def test_new_options_apply_to_new_connections(self):
         """Other options count for connections to come."""
         listener = door()
         opened(listener)
@@ -444,7 +444,7 @@ class SharedPortTests(SynchronousTestCase):
 class GoingAwayTests(SynchronousTestCase):
     """What browsers say when a page is closed, or loaded anew."""
 
-    def test_a_page_is_closed(self):
+    def test_closed_page_ends_session_immediately(self):
         """Its session waits for nobody, and its user has left at once; after any other end it may be resumed."""
         for code, left in ((1001, True), (1000, False), (4000, False)):
             core = Core()

@@ -80,7 +80,7 @@ class ExtensionTests(SynchronousTestCase):
         self.assertIsInstance(transport.protocol, AutobahnProtocol)
         self.assertNotIsInstance(opened(self.door).protocol, AutobahnProtocol)
 
-    def test_small_windows(self):
+    def test_smaller_window_is_negotiated(self):
         """A client that asks for a smaller window gets it; one that cannot choose its own keeps it."""
         for offer, answer in (
             ("permessage-deflate; server_max_window_bits=10", "permessage-deflate; server_max_window_bits=10"),
@@ -94,7 +94,7 @@ class ExtensionTests(SynchronousTestCase):
             self.door.turn()
             self.assertEqual(inflated(transport.take()), [encode_frame(publication("x", b"y" * 9000))])
 
-    def test_both_ways(self):
+    def test_messages_are_compressed_both_ways(self):
         """Messages are inflated on the way in and deflated on the way out, in order, with pings between."""
         transport = opened(self.door, headers=DEFLATE)
         body = b"again and " * 500
@@ -157,7 +157,7 @@ class ExtensionTests(SynchronousTestCase):
         self.assertIsInstance(self.door.gate.last.errors[0], FrameTooLarge)
         self.assertEqual(closing(transport)[0], 4000 + kinds.TOO_LARGE)
 
-    def test_broken_frames(self):
+    def test_invalid_frames_close_connection(self):
         """Frames against the rules, and what cannot be inflated, end it with a close frame; the core hears once."""
         for broken in (b"\x83\x80" + MASK, b"\xc2\x84" + MASK + b"\xff\xff\xff\xff", client_frame(TEXT, b"{}", MASK)):
             transport = opened(self.door, headers=DEFLATE)
@@ -166,7 +166,7 @@ class ExtensionTests(SynchronousTestCase):
             self.assertEqual((len(self.door.gate.last.errors), self.door.gate.last.names), (1, []))
             self.assertEqual((closing(transport)[0], transport.ended), (4000 + kinds.PROTOCOL, "half"))
 
-    def test_we_close(self):
+    def test_server_close_sends_close_frame(self):
         """The core's close is a close frame, and who does not answer is cut off."""
         transport = opened(self.door, headers=DEFLATE)
         self.door.gate.last.peer.close(kinds.KICKED, "out")
@@ -175,7 +175,7 @@ class ExtensionTests(SynchronousTestCase):
         self.assertEqual((transport.ended, self.door.listener_context.open), ("aborted", 0))
         self.assertEqual(self.door.gate.last.ends, [("closed: kicked", False)])
 
-    def test_client_closes(self):
+    def test_client_close_is_echoed(self):
         """A client's close is answered with its code."""
         transport = opened(self.door, headers=DEFLATE)
         transport.feed(client_frame(CLOSE, close_payload(3001, "done"), MASK))
@@ -184,14 +184,14 @@ class ExtensionTests(SynchronousTestCase):
         self.assertEqual(self.door.gate.last.ends, [("the client closed: 3001 done", True)])
         self.assertEqual(self.door.listener_context.open, 0)
 
-    def test_bad_close(self):
+    def test_invalid_close_frame_is_protocol_error(self):
         """A close code that must not be sent, and a reason that is no UTF-8, break the protocol."""
         for payload in (b"\x03\xe7", b"\x03\xed", b"\x03\xe8\xff"):
             transport = opened(self.door, headers=DEFLATE)
             transport.feed(client_frame(CLOSE, payload, MASK))
             self.assertEqual(closing(transport)[0], 4000 + kinds.PROTOCOL)
 
-    def test_deaf_client(self):
+    def test_output_for_stalled_client_is_bounded(self):
         """What waits for a client that does not read is bounded here, too."""
         listener = compressing(slow=Slow(queue_bytes_max=10_000))
         transport = opened(listener, headers=DEFLATE)
@@ -204,7 +204,7 @@ class ExtensionTests(SynchronousTestCase):
         st.lists(st.tuples(st.booleans(), st.binary(max_size=300)), max_size=8),
         st.lists(st.integers(1, 100), max_size=20),
     )
-    def test_both_objects_agree(self, parts, sizes):
+    def test_core_sees_same_events_with_and_without_deflate(self, parts, sizes):
         """The same bytes, in any chunks, with or without the extension agreed on, mean the same to the core."""
 
         def stream() -> Iterable[bytes]:

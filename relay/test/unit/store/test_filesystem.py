@@ -47,7 +47,7 @@ class DirectoryTests(SynchronousTestCase):
         self.assertEqual(self.files.synced, [self.top, os.path.dirname(self.inner)])
         self.assertEqual(os.stat(self.inner).st_mode & 0o777, 0o700)
 
-    def test_killed_in_between(self):
+    def test_unsynced_directory_is_synced_at_next_start(self):
         """A name that the process made and did not live to sync is synced by the next start."""
         self.files.killed = True
         self.assertRaises(Killed, self.files.make_directory, self.inner)
@@ -55,7 +55,7 @@ class DirectoryTests(SynchronousTestCase):
         self.files.make_directory(self.inner)
         self.assertEqual(self.files.synced, [self.top, os.path.dirname(self.inner)])
 
-    def test_in_use(self):
+    def test_nonempty_directory_needs_no_sync(self):
         """One that holds something costs no sync."""
         self.files.make_directory(self.inner)
         Path(self.inner, "file").touch()
@@ -63,7 +63,7 @@ class DirectoryTests(SynchronousTestCase):
         self.files.make_directory(self.inner)
         self.assertEqual(self.files.synced, [])
 
-    def test_another_users(self):
+    def test_directory_in_unreadable_parent_is_accepted(self):
         """An empty directory in one that may not be read was made by somebody else: it is taken as it is."""
         self.files.make_directory(self.inner)
         self.files.unreadable = True

@@ -86,7 +86,7 @@ class InFile(TestCase):
 class MemoryHistoryTests(InMemory, HistoryContract, TestCase):
     """Histories in memory."""
 
-    async def test_memory_full(self) -> None:
+    async def test_memory_limit_rejects_new_publications(self) -> None:
         """At ``memory_bytes_max`` what is new is refused, but in channels that let go of something for it."""
         store = self.store(memory_bytes_max=4 * (OVERHEAD_BYTES + 100))
         few = Retention(messages_max=2)
@@ -180,7 +180,7 @@ class MemoryPresenceTests(InMemory, PresenceContract, TestCase):
 class SqliteHistoryTests(HistoryContract, InFile):
     """Histories in a file."""
 
-    async def test_commit_messages_max(self) -> None:
+    async def test_messages_per_commit_are_limited(self) -> None:
         """A commit takes so many messages, at least one batch; the others wait for the next."""
         store = self.store(commit_messages_max=10)
         commits = store.writer.counters.commits

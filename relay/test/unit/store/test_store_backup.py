@@ -60,7 +60,7 @@ class BackupTests(TestCase):
             return 2, str(result.exception)
         return result.return_value, result.output
 
-    def test_beside_a_node(self) -> None:
+    def test_live_backup_has_all_acknowledged_data(self) -> None:
         """A backup has all that was acknowledged before, though none of it is in the store's file yet; after a restore
         everything begins anew, and the replaced store is kept."""
         store = self.opened()
@@ -93,7 +93,7 @@ class BackupTests(TestCase):
         self.opened()
         self.assertEqual(self.warnings, ["it is a backup"])
 
-    def test_new_directory(self) -> None:
+    def test_backup_restores_into_new_directory(self) -> None:
         """A backup is restored where no store was, and may be put there by hand."""
         store = self.opened()
         self.fill(store)
@@ -113,7 +113,7 @@ class BackupTests(TestCase):
             self.assertEqual((page.last, page.publications), (before.last, before.publications))
             self.assertNotEqual(page.epoch, before.epoch)
 
-    def test_plain_copy(self) -> None:
+    def test_plain_file_copy_is_recognized(self) -> None:
         """A copy of the file alone, made while a node had it open, is called what it is."""
         store = self.opened()
         self.fill(store)
@@ -165,7 +165,7 @@ class BackupTests(TestCase):
         self.assertEqual(self.run_command("restore", self.copy, self.path, "--force")[0], 0)
         self.assertEqual(sorted(os.listdir(os.path.dirname(self.copy))), ["letter", "relay.db"])
 
-    def test_of_one_moment(self) -> None:
+    def test_backup_is_a_consistent_snapshot(self) -> None:
         """What is stored while the copy is made is not in it, whatever was copied already."""
         store = self.opened()
         self.fill(store)

@@ -73,7 +73,7 @@ class OpenTests(FileCase):
         self.assertRegex(str(error), pattern)
         self.assertNotIn("\n", str(error))
 
-    async def test_in_use(self) -> None:
+    async def test_file_in_use_is_refused(self) -> None:
         """A second store on the same file is refused, until the first is closed."""
         store = self.store()
         self.refused("relay.db is in use by another process: is a node running")
@@ -106,7 +106,7 @@ class OpenTests(FileCase):
         self.write(sound)
         self.assertEqual(await self.append(self.opened(), self.publication(channel="c7")), [2])
 
-    async def test_other_database(self) -> None:
+    async def test_foreign_or_newer_database_is_refused(self) -> None:
         """A database that is no store, or of a later version, or without a table, is refused and left alone."""
         self.path = self.mktemp()
         with sqlite3.connect(self.path) as connection:
@@ -182,7 +182,7 @@ class OpenTests(FileCase):
         self.assertEqual(execute("PRAGMA synchronous").fetchone(), (2,))
         self.assertEqual(os.stat(self.path).st_mode & 0o077, 0)
 
-    async def test_affected_versions(self) -> None:
+    async def test_only_affected_sqlite_versions_are_noted(self) -> None:
         """The start notes a SQLite that loses pages, and of no other."""
         told: list[str] = []
         self.patch(sqlite.log, "debug", lambda text, **fields: told.append(text.format(**fields)))
@@ -193,7 +193,7 @@ class OpenTests(FileCase):
             self.store().stop()
         self.assertEqual([each.split(" ")[1] for each in told], affected)
 
-    async def test_reading_large_frames(self) -> None:
+    async def test_large_page_needs_no_temporary_file(self) -> None:
         """A page of large frames needs no temporary file: its directory may be full."""
         store = self.store(cache_bytes=1_048_576)
         await self.append(store, *[self.publication(bytes(100_000)) for _ in range(150)])

@@ -86,7 +86,7 @@ class ViewTests(SynchronousTestCase):
         log.add(appends_of([append(b"after", "c1", retained=True)]), 2)
         return log
 
-    def test_same_everywhere(self):
+    def test_state_depends_only_on_log(self):
         """Epochs, offsets and contents follow from the log alone."""
         log = self.log()
         views = [self.view() for _ in range(3)]
@@ -98,7 +98,7 @@ class ViewTests(SynchronousTestCase):
             self.assertEqual(pages[0].publications[-1], pages[1].publications[-1])
         self.assertEqual(self.page(views[0], "c1").last, 1)
 
-    def test_once_and_in_order(self):
+    def test_duplicate_and_early_commands_are_skipped(self):
         """A command that comes twice, or before the one before it, is passed over."""
         log = Log()
         log.add(appends_of([append(b"1")]))
@@ -110,7 +110,7 @@ class ViewTests(SynchronousTestCase):
         self.assertEqual([each.taken for each in self.apply(view, log)], [True, False, False, True, False])
         self.assertEqual([each.frame for each in self.page(view).publications], [b"1", b"2"])
 
-    def test_keys(self):
+    def test_key_expiry_follows_log_not_clock(self):
         """A key stands for its publication until the log says otherwise, whatever the clocks are."""
         log = Log()
         log.add(appends_of([append(b"1", key="k", digest=7)]))
@@ -125,7 +125,7 @@ class ViewTests(SynchronousTestCase):
         view.run_once()
         self.assertEqual(view.keys, 1)
 
-    def test_full_disk(self):
+    def test_committed_commands_wait_for_disk_space(self):
         """What was committed waits for room: nothing is refused, and nothing behind it is stored before."""
         log, view = self.log(), self.view()
         connection = view.writer._connection
@@ -145,7 +145,7 @@ class ViewTests(SynchronousTestCase):
         self.assertIn("is full", seen[0])
         self.assertEqual((self.page(view, "large").last, self.page(view).last), (1, 20))
 
-    def test_another_start(self):
+    def test_replica_resumes_or_rebuilds_at_start(self):
         """It knows how far it is; a damaged file is made anew from the log."""
         log = self.log()
         view = self.view()

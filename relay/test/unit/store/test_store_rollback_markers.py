@@ -80,7 +80,7 @@ class MarkTests(FileCase):
         self.assertEqual((page.epoch, page.last, self.told), (epoch, 5, []))
         self.assertEqual(await self.put(store, self.message()), [6])
 
-    async def test_file_put_back(self) -> None:
+    async def test_restored_older_file_is_detected(self) -> None:
         """The file alone, over a later one."""
         store = await self.filled()
         epoch = (await self.page(store)).epoch
@@ -101,7 +101,7 @@ class MarkTests(FileCase):
         self.write(copy)
         await self.check_anew(epoch, "it is older than the file that was here")
 
-    async def test_file_elsewhere(self) -> None:
+    async def test_file_in_other_directory_is_detected(self) -> None:
         """The file alone, in another directory."""
         store = await self.filled()
         epoch = (await self.page(store)).epoch
@@ -112,7 +112,7 @@ class MarkTests(FileCase):
         self.write(copy)
         await self.check_anew(epoch, "it was copied here")
 
-    async def test_directory_put_back(self) -> None:
+    async def test_restored_directory_is_detected(self) -> None:
         """The whole directory: in the place of the removed one, and over it."""
         for over in (False, True):
             self.told.clear()
@@ -128,7 +128,7 @@ class MarkTests(FileCase):
             why = "it is older than the file that was here" if over else "it was copied here with its directory"
             await self.check_anew(epoch, why)
 
-    async def test_file_gone(self) -> None:
+    async def test_replacement_for_lost_file_reuses_no_numbers(self) -> None:
         """A new file in the place of a lost one gives no number again."""
         (await self.filled()).stop()
         os.unlink(self.path)
@@ -136,7 +136,7 @@ class MarkTests(FileCase):
         self.assertEqual(self.told, ["another file was here"])
         self.assertEqual(await self.put(store, self.message()), [NUMBERS_SKIPPED + 1])
 
-    async def test_foreign_log(self) -> None:
+    async def test_older_file_with_newer_log_is_refused(self) -> None:
         """An older file under the log of a crashed node is refused: SQLite would mix them."""
         store = await self.filled()
         store.stop()
@@ -150,7 +150,7 @@ class MarkTests(FileCase):
         self.write(current)
         self.assertEqual((await self.page(self.opened())).last, 3)
 
-    async def test_earlier_version(self) -> None:
+    async def test_file_of_earlier_version_gains_protection(self) -> None:
         """A file of an earlier relay, which has no moment, goes on; put back later, it is noticed."""
         patches = [self.patch(StoreFile, name, lambda *_: None) for name in ("_begin", "end")]
         store = await self.filled()

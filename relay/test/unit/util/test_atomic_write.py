@@ -84,7 +84,7 @@ class AtomicWriteTests(SynchronousTestCase):
         atomic_write(self.path, b"new")
         self.assertEqual(self.contents(), {"file": b"new"})
 
-    def test_overlapping_writers(self):
+    def test_overlapping_writers_do_not_interfere(self):
         """A write that happens in the middle of another does not disturb it."""
         others = [b"the other writer"]
 

@@ -33,7 +33,7 @@ class QueueTests(SynchronousTestCase):
         """What was delivered since the last time."""
         return [body for _, body in self.core.deliveries(self.worker)]
 
-    def test_deliver_at_forward(self) -> None:
+    def test_deliver_at_follows_forward_jump(self) -> None:
         """It is due by the clock as it is now, within half a second."""
         at = int(self.core.hub.wall() * 1000) + HOUR_S * 1000
         self.core.put(self.ann, body=b"soon", deliver_at=at)
@@ -44,7 +44,7 @@ class QueueTests(SynchronousTestCase):
         self.core.pass_time(10)
         self.assertEqual(self.bodies(), [b"later"])
 
-    def test_deliver_at_back(self) -> None:
+    def test_deliver_at_follows_backward_jump(self) -> None:
         """Not before the clock shows it, and then at once."""
         self.core.put(self.ann, body=b"later", deliver_at=int(self.core.hub.wall() * 1000) + 5000)
         self.core.set_clock(-10)
@@ -53,7 +53,7 @@ class QueueTests(SynchronousTestCase):
         self.core.pass_time(0.7)
         self.assertEqual(self.bodies(), [b"later"])
 
-    def test_passed_over(self) -> None:
+    def test_deliver_at_beyond_window_follows_jump(self) -> None:
         """So it is for those that the window has no place for."""
         at = int(self.core.hub.wall() * 1000) + HOUR_S * 1000
         for number in range(self.core.queues.registry.rule("jobs").window + 2):
@@ -75,11 +75,11 @@ class QueueTests(SynchronousTestCase):
         self.core.pass_time(0.5)
         self.assertEqual(self.bodies(), [b"x"])
 
-    def test_back_off_forward(self) -> None:
+    def test_backoff_under_forward_jump(self) -> None:
         """An hour forward."""
         self.check_back_off(HOUR_S)
 
-    def test_back_off_back(self) -> None:
+    def test_backoff_under_backward_jump(self) -> None:
         """An hour back."""
         self.check_back_off(-HOUR_S)
 

@@ -15,7 +15,7 @@ class Buckets(SynchronousTestCase):
 
     @given(st.lists(st.tuples(st.floats(0, 0.5), st.integers(1, 20)), min_size=1, max_size=200))
     @settings(max_examples=60, deadline=None)
-    def test_who_waits_as_told_keeps_the_rate(self, steps):
+    def test_waiting_as_advised_keeps_the_rate(self, steps):
         """Whoever waits out the debt has never taken more than the depth and the rate allow."""
         bucket = TokenBucket(rate=10, depth=20, now=0.0)
         now = taken = 0.0

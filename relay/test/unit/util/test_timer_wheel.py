@@ -24,7 +24,7 @@ class Deadlines(SynchronousTestCase):
 
     @given(st.lists(st.tuples(st.floats(0, 3), st.booleans()), max_size=30))
     @settings(max_examples=60, deadline=None)
-    def test_not_early_not_late(self, wanted):
+    def test_deadlines_fire_within_one_tick(self, wanted):
         """Each deadline is kept to a tick; the cancelled ones never come."""
         clock = Clock()
         wheel = TimerWheel(clock)
@@ -66,7 +66,7 @@ class Deadlines(SynchronousTestCase):
         self.assertEqual(fired, [])
         first.cancel()
 
-    def test_long_sleep(self):
+    def test_wheel_catches_up_after_long_sleep(self):
         """A machine that slept through a million ticks catches up at once, in order."""
         fired: list[int] = []
         for number in (3, 1, 2):

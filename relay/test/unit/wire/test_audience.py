@@ -58,7 +58,7 @@ class WampOptions(SynchronousTestCase):
         for nothing in (PublishOptions(), PublishOptions(exclude=[], exclude_authid=[], exclude_authrole=[])):
             self.assertIsNone(audience_of(nothing))
 
-    def test_of_a_newer_node(self) -> None:
+    def test_unknown_audience_excludes_everyone(self) -> None:
         """What is not understood leaves everybody out."""
         for wanted in (True, False):
             self.assertFalse(Audience((AudienceList(77, wanted, frozenset((1,))),))(Subscriber("s1", "ann")))

@@ -57,7 +57,7 @@ class Frames(TestCase):
     """One frame, without a stream around it."""
 
     @given(messages(), st.booleans(), st.booleans())
-    def test_loose_by_the_header(self, message: Message, loose: bool, counted: bool):
+    def test_header_alone_shows_if_frame_is_droppable(self, message: Message, loose: bool, counted: bool):
         """Whether a frame may be lost is the same by its header as by the message."""
         message.flags = message.flags | kinds.UNRELIABLE if loose else message.flags & ~kinds.UNRELIABLE
         message.seq = message.seq if counted else 0
@@ -133,7 +133,7 @@ class Frames(TestCase):
         bare = Message(kinds.EVENT, "c", sender=sender)
         self.assertEqual(decode_frame(encode_frame(bare)).fields, {kinds.FROM_USER: "ann", kinds.FROM_SESSION: "n.1"})
 
-    def test_what_cannot_be_written_is_said(self) -> None:
+    def test_unencodable_message_raises_relay_error(self) -> None:
         """A name or a field that has no form raises an error of relay's, in both framings."""
         wrong: list[tuple[Message, type[Exception]]] = [
             (Message(32, "n" * 256), BadName),

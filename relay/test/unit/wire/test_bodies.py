@@ -25,7 +25,7 @@ class Point(msgspec.Struct):
 class Bodies(TestCase):
     """``encode_body``, ``decode_body``, ``body_of``."""
 
-    def test_values_come_back(self) -> None:
+    def test_values_round_trip(self) -> None:
         """Each codec with what it carries."""
         values: list[tuple[Any, int]] = [
             (b"\x00\xff", kinds.RAW), ("é", kinds.TEXT), ({"a": [1, None]}, kinds.JSON), ({"a": b"x"}, kinds.MSGPACK),

@@ -73,7 +73,7 @@ class Filters(TestCase):
             return
         self.assertLessEqual(len(found), min(1000, 100 * len(body)))
 
-    def test_the_outermost_stands_first(self) -> None:
+    def test_outermost_filter_is_listed_first(self) -> None:
         """[gzip, crc32c]: a gzip member with checksum and body in it."""
         wrapped = wrap(b"123456789", (kinds.GZIP, kinds.CRC32C))
         self.assertEqual(gzip.decompress(wrapped), bytes.fromhex("e3069283") + b"123456789")
@@ -121,12 +121,12 @@ class Filters(TestCase):
         long_window = window.compress(bytes(100)) + window.flush()
         self.assertRaises(FilterError, unwrap, long_window, [kinds.ZSTD], 1000, 1000)
 
-    def test_at_most_eight(self) -> None:
+    def test_more_than_eight_filters_are_refused(self) -> None:
         """Nine filters are refused in both directions."""
         self.assertRaises(FilterError, wrap, b"", [kinds.MD5] * 9)
         self.assertRaises(FilterError, unwrap, b"", [kinds.MD5] * 9, 100, 100)
 
-    def test_applications_register_theirs(self) -> None:
+    def test_applications_can_register_filters(self) -> None:
         """In 64-127, under a name and number that are free, until they take it back."""
         own = Backwards()
         filters.register(own)

@@ -191,7 +191,7 @@ class Objects(TestCase):
             {kinds.FROM_USER: "ann", kinds.FROM_SESSION: "n.1", kinds.FROM_DEVICE: "phone", kinds.TTL_MS: 5},
         )
 
-    def test_what_cannot_be_written_is_said(self) -> None:
+    def test_unencodable_message_raises_relay_error(self) -> None:
         """A name or a field that has no form raises an error of relay's."""
         wrong: list[tuple[Message, type[Exception]]] = [
             (Message(32, "n" * 256), BadName),

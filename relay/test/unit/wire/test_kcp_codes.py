@@ -258,7 +258,7 @@ class SmuxTests(SynchronousTestCase):
             for _ in range(100):
                 server.input(frame)
 
-    def test_too_many(self):
+    def test_streams_over_limit_are_refused(self):
         """More streams than the limit are refused one by one."""
         server = smux.Smux(False, 1, streams_max=2)
         events = server.input(b"".join(smux._HEADER.pack(1, 0, 0, sid) for sid in (3, 5, 7)))

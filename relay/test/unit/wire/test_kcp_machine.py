@@ -30,7 +30,7 @@ def machine(options: KcpOptions = PLAIN, conv: int = CONV) -> Kcp:
 class VectorTests(SynchronousTestCase):
     """Bytes of the original implementations."""
 
-    def test_push_and_ack(self):
+    def test_push_and_ack_match_kcp_go(self):
         """A PUSH and its ACK are kcp-go's, byte for byte."""
         left, right = machine(), machine()
         left.send(b"hello")
@@ -42,7 +42,7 @@ class VectorTests(SynchronousTestCase):
         self.assertEqual(ack.hex(), "443322115200ff03e8030000000000000100000000000000")
         self.assertEqual(right.receive(), b"hello")
 
-    def test_foreign_stream_of_fragments(self):
+    def test_fragmented_message_is_reassembled(self):
         """A message in fragments, as C and Unity clients send it, comes out as one."""
         options = msgspec.structs.replace(PLAIN, stream=False)
         left, right = machine(options), machine(options)
@@ -80,7 +80,7 @@ class RuleTests(SynchronousTestCase):
             left.input(payload, 0)
         self.assertEqual((left.next_timer(), right.next_timer(), left.queued_bytes), (None, None, 0))
 
-    def test_time_out(self):
+    def test_segment_is_resent_at_timeout(self):
         """What is not acknowledged is sent again at the time that ``next_timer`` tells, not before."""
         left = machine()
         left.send(b"x")
@@ -101,7 +101,7 @@ class RuleTests(SynchronousTestCase):
             left.flush(left.next_timer() or 0)
         self.assertTrue(left.dead)
 
-    def test_fast_retransmission(self):
+    def test_later_acks_trigger_fast_retransmission(self):
         """Acks that went past a segment have it sent again before its time; acks of older transmissions do not."""
         left, right = machine(), machine()
         left.send(bytes(1376 * 8))
@@ -117,7 +117,7 @@ class RuleTests(SynchronousTestCase):
         right.input(again, 4)
         self.assertEqual(right.receive(), bytes(1376 * 8))
 
-    def test_needless_time_out(self):
+    def test_spurious_timeout_restores_window(self):
         """An ack that repeats a time stamp of before the time-out gives the congestion window back; no other does."""
         for late, expected in ((True, 10), (False, 1)):
             left, right = machine(), machine()
@@ -183,7 +183,7 @@ class RuleTests(SynchronousTestCase):
             now = max(now + 1, left.next_timer() or 0)
         self.assertGreater(sent, 0.8 * rate)
 
-    def test_unpaced_without_control(self):
+    def test_unsafe_settings_are_refused(self):
         """``nc`` without a pacing cap is refused, as are shards of one kind only and what does not fit."""
         for wrong in (
             {"nc": True}, {"data_shards": 3}, {"data_shards": 200, "parity_shards": 100}, {"mtu": 2000}, {"mtu": 50},
@@ -197,7 +197,7 @@ class RuleTests(SynchronousTestCase):
         self.assertEqual(options_for("game", "off", 1200).data_shards, 0)
         self.assertEqual(options_for("bulk", "10/3", 1200).parity_shards, 3)
 
-    def test_messages_too_large(self):
+    def test_message_with_too_many_fragments_is_refused(self):
         """A message that needs more fragments than there are is the caller's mistake; a peer's ends nothing else."""
         options = msgspec.structs.replace(PLAIN, stream=False, send_window=4, receive_window=4)
         with self.assertRaises(ValueError):
@@ -206,7 +206,7 @@ class RuleTests(SynchronousTestCase):
         with self.assertRaises(RemoteProtocolError):
             machine(options).input(header + b"x", 0)
 
-    def test_many_acks(self):
+    def test_acks_are_split_across_datagrams(self):
         """More acks than a datagram holds are cut between segments."""
         left = machine()
         for sn in range(1, 200):
@@ -280,7 +280,7 @@ class NetworkTests(SynchronousTestCase):
 
     @settings(max_examples=40, deadline=None)
     @given(optionses, shards, weathers, st.lists(st.integers(1, 380), min_size=1, max_size=12), st.integers(0, 2**32))
-    def test_same_bytes(self, options, fec, weather, sizes, seed):
+    def test_bytes_survive_bad_network(self, options, fec, weather, sizes, seed):
         """Loss, duplication, reordering and delay, with and without error correction, in both modes."""
         options = msgspec.structs.replace(options, data_shards=fec[0], parity_shards=fec[1])
         pair = Pair(options, weather, seed)
@@ -332,7 +332,7 @@ class NetworkTests(SynchronousTestCase):
         self.assertEqual(bytes(got), data)
         self.assertGreater(right.expected, 2**32)
 
-    def test_game_latency(self):
+    def test_game_profile_meets_latency_target(self):
         """With the profile ``game``, 64 bytes 60 times a second, 20 ms of round trip and 5 % loss: p99 ≤ 60 ms."""
         pair = Pair(PROFILES["game"], Weather(loss=0.05), 11)
         pair.steady = True

@@ -62,12 +62,12 @@ class Tables(TestCase):
         }
         self.assertEqual(written, ours)
 
-    def test_close_reasons(self) -> None:
+    def test_close_reasons_match_documentation(self) -> None:
         """Section 8: number, name and reconnect of close reasons."""
         rows = halves(table("Numbers from 1000 on belong to applications."), 3)
         self.assertEqual({int(row[0]): (row[1], row[2] == "yes") for row in rows}, kinds.CLOSE_REASONS)
 
-    def test_codecs_and_filters(self) -> None:
+    def test_codecs_and_filters_match_documentation(self) -> None:
         """Section 4 lists them in sentences."""
         text = SPECIFICATION.read_text(encoding="utf-8")
         codecs = text.split("Codecs: ", 1)[1].split(";", 1)[0]

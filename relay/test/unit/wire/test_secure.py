@@ -60,7 +60,7 @@ def disturbed(which: str, bit: int) -> None:
 class Vectors(SynchronousTestCase):
     """What the page says, byte for byte."""
 
-    def test_messages_and_secrets(self):
+    def test_handshake_matches_vectors(self):
         """Every message of the handshakes, and the secrets of both directions."""
         for vector in VECTORS:
             given = {name: bytes.fromhex(value) for name, value in vector.items() if isinstance(value, str)}
@@ -101,7 +101,7 @@ class Vectors(SynchronousTestCase):
 class Attacks(SynchronousTestCase):
     """Who is on the way gets nothing but a refusal."""
 
-    def test_in_the_middle(self):
+    def test_man_in_the_middle_is_rejected(self):
         """An attacker who answers with an identity of his own is refused before the client says anything."""
         client = ClientHandshake(key("c"), trusting(SERVER), CLIENT)
         mallory = ServerHandshake(MALLORY, key("m"))
@@ -109,7 +109,7 @@ class Attacks(SynchronousTestCase):
         self.assertIn(fingerprint(public_identity(MALLORY)), str(error))
         self.assertIsNone(client.keys)
 
-    def test_forwarded_proof(self):
+    def test_forwarded_proof_is_rejected(self):
         """A server cannot pass on a client's proof to another server."""
         client = ClientHandshake(key("c"), trusting(MALLORY), CLIENT)
         mallory, server = ServerHandshake(MALLORY, key("m")), ServerHandshake(SERVER, key("s"))
@@ -131,13 +131,13 @@ class Attacks(SynchronousTestCase):
             answer = ServerHandshake(SERVER, key("s")).receive(changed + client.hello[4:])
             self.assertRaises(RemoteProtocolError, client.receive, answer)
 
-    def test_every_bit(self):
+    def test_any_flipped_bit_fails_handshake(self):
         """Every bit of every message, turned over, ends the handshake, on one side or the other."""
         for which, length in (("hello", 36), ("answer", 146), ("finish", 112)):
             for bit in range(length * 8):
                 self.assertRaises((RemoteProtocolError, WrongIdentity), disturbed, which, bit)
 
-    def test_point_of_low_order(self):
+    def test_low_order_point_is_rejected(self):
         """A public key that gives everybody the same secret is refused."""
         server = ServerHandshake(SERVER, key("s"))
         self.assertRaises(RemoteProtocolError, server.receive, b"\x01\x01\x01" + bytes(32))
@@ -152,7 +152,7 @@ class Attacks(SynchronousTestCase):
         with self.assertRaises(RemoteProtocolError):
             ServerHandshake(SERVER, key("s")).receive(b"\x00" + data)
 
-    def test_too_long(self):
+    def test_oversized_hello_is_rejected(self):
         """A hello over the limit is refused; one with something for later versions is not."""
         hello = ClientHandshake(key("c"), trusting(SERVER)).hello
         fits = hello + bytes(secure.MESSAGE_BYTES_MAX - len(hello))
@@ -166,7 +166,7 @@ class Streams(SynchronousTestCase):
     @given(
         st.lists(st.binary(max_size=300), max_size=12), st.integers(1, 5), st.integers(1, 400), st.sampled_from((1, 2))
     )
-    def test_any_chunking(self, datas: list[bytes], records_max: int, size: int, suite: int):
+    def test_stream_is_independent_of_chunking(self, datas: list[bytes], records_max: int, size: int, suite: int):
         """Whatever the chunks, and however often keys change, the same bytes come out."""
         sealer, opener = StreamSealer(suite, SECRET, records_max + 1), StreamOpener(suite, SECRET)
         sent = b"".join(sealer.seal(data) for data in datas) + sealer.end()
@@ -183,7 +183,7 @@ class Streams(SynchronousTestCase):
         self.assertEqual(b"".join(got), data)
 
     @given(st.integers(0, 8 * 70 - 1))
-    def test_every_bit(self, bit: int):
+    def test_flipped_bit_never_yields_other_bytes(self, bit: int):
         """A bit turned over in a record gives an error, or waits for what will give one; never other bytes."""
         record = StreamSealer(1, SECRET).seal(b"x" * 52)
         changed = (int.from_bytes(record) ^ 1 << bit).to_bytes(len(record))
@@ -192,7 +192,7 @@ class Streams(SynchronousTestCase):
             got.extend(StreamOpener(1, SECRET).receive(changed + bytes(2 * RECORD_BYTES_MAX)))
         self.assertEqual(got, [])
 
-    def test_lost_doubled_swapped(self):
+    def test_dropped_replayed_or_reordered_record_ends_stream(self):
         """A record that is lost, doubled or out of its place ends the stream behind the last good one."""
         sealer = StreamSealer(1, SECRET)
         one, two, three = (sealer.seal(each) for each in (b"1", b"2", b"3"))
@@ -207,7 +207,7 @@ class Streams(SynchronousTestCase):
                 got.extend(StreamOpener(1, SECRET).receive(sent))
             self.assertEqual(got, good)
 
-    def test_after_the_end(self):
+    def test_nothing_is_accepted_after_end(self):
         """Nothing follows the end; an unknown control record is no end."""
         sealer = StreamSealer(1, SECRET)
         end, more = sealer.end(), sealer.seal(b"more")
@@ -230,7 +230,7 @@ class Datagrams(SynchronousTestCase):
     """Records that may be lost, doubled and out of order."""
 
     @given(st.data())
-    def test_any_order(self, data: Any):
+    def test_each_datagram_opens_once_in_any_order(self, data: Any):
         """Lost, doubled and reordered within the window: each opens exactly once, changed ones never."""
         count = data.draw(st.integers(1, 40))
         every = data.draw(st.integers(20, 50))
@@ -278,7 +278,7 @@ class Datagrams(SynchronousTestCase):
         self.assertEqual(opener.open(datagram, b"one"), b"x")
 
     @given(st.binary(max_size=80), st.integers(0, 2**63))
-    def test_garbage(self, data: bytes, jump: int):
+    def test_garbage_is_ignored(self, data: bytes, jump: int):
         """Garbage is ignored, and what was sent still opens."""
         opener = DatagramOpener(1, SECRET)
         self.assertIsNone(opener.open(data))

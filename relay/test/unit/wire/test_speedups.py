@@ -199,7 +199,7 @@ class PlainTests(SynchronousTestCase):
         for place in ({kinds.OFFSET: 70_000, kinds.EPOCH: "e"}, {kinds.REACHED: 3, kinds.OFFSET: 1, kinds.EPOCH: "e"}):
             self.assertIsNotNone(self.frame(kinds.EVENT, 0, 0, 0, "a.b", b"body", b"\x06\x00\x01u", place))
 
-    def test_wrong_arguments(self) -> None:
+    def test_wrong_arguments_raise_type_error(self) -> None:
         """Anything but the types that they are made for is a TypeError, and nothing is read."""
         take: Any = self.take
         frame: Any = self.frame
@@ -224,7 +224,7 @@ class PlainTests(SynchronousTestCase):
         self.assertRaises(ZeroDivisionError, self.take, data * 3, 0, 100, make, found)
         self.assertEqual(found, [(1, "", b"", 0, 0, 0)])
 
-    def test_nothing_is_kept(self) -> None:
+    def test_no_references_leak(self) -> None:
         """No reference is lost or kept, whatever way a call ends."""
         good = frame_of(18, 200, 0xFF, 2**31, b"name", b"", b"body" * 100, 0)
         cases = (good * 2, good + good[:-1], frame_of(1, 0, 0, 0, b"\xff", b"", b"", 0), good + b"\xff" * 20)
@@ -265,14 +265,14 @@ class PlainTests(SynchronousTestCase):
 class ChoiceTests(SynchronousTestCase):
     """When compiled code is used."""
 
-    def test_turned_off(self) -> None:
+    def test_relay_pure_or_other_version_disables_extension(self) -> None:
         """``RELAY_PURE`` turns it off; so does a build of another version."""
         with mock.patch.dict("os.environ", {"RELAY_PURE": "1"}):
             self.assertIsNone(speedups.compiled("relay.wire._plain", speedups.VERSION))
         self.assertIsNone(speedups.compiled("relay.wire._plain", 0))
         self.assertIsNone(speedups.compiled("relay.wire._missing", speedups.VERSION))
 
-    def test_pure_python_alone(self) -> None:
+    def test_everything_works_without_extension(self) -> None:
         """Without it everything is there."""
         with mock.patch.multiple(binary, compiled_take=None, compiled_frame=None):
             message = Message(kinds.PUSH, "n", b"b")

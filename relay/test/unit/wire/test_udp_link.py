@@ -136,7 +136,7 @@ class Links(SynchronousTestCase):
         network.run(100.0)
         self.assertEqual((network.packets, [link.next_timer() for link in network.links]), (before, [None, None]))
 
-    def test_far_ahead(self):
+    def test_frame_beyond_window_is_not_acknowledged(self):
         """A frame beyond what may be held is not acknowledged: memory stays bounded."""
         link = UdpLink(MTU)
         for place in range(2, 3 * udp_link.WINDOW_MAX):
@@ -144,7 +144,7 @@ class Links(SynchronousTestCase):
         self.assertEqual(len(link.received.early), udp_link.WINDOW_MAX - 1)
         self.assertEqual(CONTENT.unpack_from(link.transmit(0.0)[-1])[1], udp_link.WINDOW_MAX)
 
-    def test_few_packets(self):
+    def test_loss_is_detected_by_time_at_low_rates(self):
         """With few packets a second a loss shows by time: a later one has arrived, and a round trip and an eighth
         have passed. The timer knows of it."""
         one, other = UdpLink(MTU), UdpLink(MTU)
@@ -182,7 +182,7 @@ class Links(SynchronousTestCase):
         got = link.receive(CONTENT.pack(61, 0, 0, udp_link.RELIABLE, 1) + frame, 0.0)
         self.assertEqual((len(got), link.received.early_bytes, link.received.next_place), (5, 0, 6))
 
-    def test_waiting_is_not_trying(self):
+    def test_waiting_for_window_is_not_a_timeout(self):
         """A frame that waits for the window is not one that the other side does not acknowledge: with little room, but
         with answers, nobody is given up."""
         one, other = UdpLink(MTU, 8), UdpLink(MTU)
@@ -237,7 +237,7 @@ class Links(SynchronousTestCase):
         idle = UdpLink(MTU)
         self.assertFalse(udp_link.is_lost(idle, 1000.0, 10.0))
 
-    def test_acknowledgement_alone(self):
+    def test_acks_in_unwanted_packet_still_count(self):
         """A packet whose frame is not wanted now still says what has arrived; its frame is not acknowledged."""
         one, other = UdpLink(MTU), UdpLink(MTU)
         one.send(b"x")
@@ -249,7 +249,7 @@ class Links(SynchronousTestCase):
         self.assertEqual(one.receive(content, 0.0), [(b"y", True)])
         self.assertRaises(RemoteProtocolError, one.acknowledged, b"short", 0.0)
 
-    def test_too_large(self):
+    def test_oversized_frame_is_refused(self):
         """What does not fit is refused at once, whichever way it is sent."""
         link = UdpLink(MTU)
         link.send(b"x" * link.frame_bytes_max)
@@ -305,7 +305,7 @@ class Datagrams(SynchronousTestCase):
         self.assertEqual(udp_packets.decode_retry(udp_packets.encode_retry(nonce, cookie)), (nonce, cookie))
 
     @given(st.binary(max_size=300))
-    def test_garbage(self, data: bytes):
+    def test_garbage_is_protocol_error(self, data: bytes):
         """Garbage is a protocol error and nothing else."""
         for decode in (udp_packets.decode_hello, udp_packets.decode_accept, udp_packets.decode_retry):
             for each in (data, b"\1\1" + data.ljust(300, b"\xff")):
@@ -314,7 +314,7 @@ class Datagrams(SynchronousTestCase):
                 except RemoteProtocolError:
                     continue
 
-    def test_no_amplification(self):
+    def test_replies_to_unverified_address_do_not_amplify(self):
         """No answer to an unproven address is longer than a third of the shortest hello that is answered."""
         shortest = udp_packets.HELLO_BYTES_MIN
         self.assertLess(len(udp_packets.encode_retry(bytes(8), bytes(24))) * 3, shortest)

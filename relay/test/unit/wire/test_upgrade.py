@@ -167,7 +167,7 @@ class UpgradeTests(SynchronousTestCase):
         short, _ = transcript(self, data, True, websocket=options)
         self.assertEqual(short, transcript(self, data, False, websocket=options)[0])
 
-    def test_each_value_as_its_plain_twin(self) -> None:
+    def test_each_header_value_matches_autobahn(self) -> None:
         """The same for one thing at a time, each once."""
         heads = [request_head(headers={name: value}) for name, values in VALUES.items() for value in values]
         heads += [request_head().replace(REQUESTS[0].encode(), each.encode()) for each in REQUESTS]
@@ -176,7 +176,7 @@ class UpgradeTests(SynchronousTestCase):
                 short, long = (transcript(self, head, each, websocket=WebSocket(origins=origins)) for each in (1, 0))
                 self.assertEqual(short[0], long[0], head)
 
-    def test_usual_clients_take_it(self) -> None:
+    def test_usual_clients_take_fast_path(self) -> None:
         """Browsers and plain clients need no Autobahn; one that offers to compress does where that is wanted."""
         for text in (CHROME, FIREFOX, BARE):
             for compression in (False, True):

@@ -217,19 +217,19 @@ class Against(TestCase):
 
     @given(conversation(True), cut_places)
     @runs(200)
-    def test_a_servers_side(self, data: bytes, cuts: list[int]) -> None:
+    def test_server_side_matches_autobahn(self, data: bytes, cuts: list[int]) -> None:
         """Frames of clients, right and wrong, in any chunks."""
         self.compare(True, chunks(data, cuts))
 
     @given(conversation(False), cut_places)
     @runs(100)
-    def test_a_clients_side(self, data: bytes, cuts: list[int]) -> None:
+    def test_client_side_matches_autobahn(self, data: bytes, cuts: list[int]) -> None:
         """Frames of servers likewise."""
         self.compare(False, chunks(data, cuts))
 
     @given(mutated(conversation(True)), cut_places)
     @runs(120)
-    def test_changed_bytes(self, data: bytes, cuts: list[int]) -> None:
+    def test_mutated_bytes_match_autobahn(self, data: bytes, cuts: list[int]) -> None:
         """Bytes changed, left out and doubled."""
         self.compare(True, chunks(data, cuts))
 
@@ -241,7 +241,7 @@ class Against(TestCase):
 
     @given(conversation(True).map(lambda data: data[:700]))
     @runs(30)
-    def test_byte_by_byte(self, data: bytes) -> None:
+    def test_wrong_byte_is_refused_on_arrival(self, data: bytes) -> None:
         """A wrong byte is refused when it comes, not when its frame is whole."""
         self.compare(True, [data[at : at + 1] for at in range(len(data))])
 
@@ -293,7 +293,7 @@ class Frames(TestCase):
             sent = client_frame(BINARY, payload, b"1234")
             self.assertEqual(WebSocketMachine(True, size).receive(sent), [(BINARY, payload)])
 
-    def test_close_payloads(self) -> None:
+    def test_close_payloads_round_trip(self) -> None:
         """Code and reason come back; a long reason is cut between characters; an empty one is 1005."""
         self.assertEqual(close_of(close_payload(4002, "drain")), (4002, "drain"))
         self.assertEqual(close_of(b""), (1005, ""))

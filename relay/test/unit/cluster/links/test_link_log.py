@@ -32,7 +32,7 @@ class LinesTests(SynchronousTestCase):
         self.clock = Clock()
         self.said = LinkLog(self.clock, 60.0)
 
-    def test_many_strangers(self):
+    def test_unknown_peers_are_logged_at_limited_rate(self):
         """Strangers of many addresses have so many lines in a while, and one that says how many were left out."""
         lines = lines_said(self)
         said = self.said
@@ -55,7 +55,7 @@ class LinesTests(SynchronousTestCase):
             said.refused(number, "h", RemoteProtocolError("why"))
         self.assertEqual(len(said._nodes._logged_at), NODES_MAX)
 
-    def test_comes_and_goes(self):
+    def test_flapping_link_is_summarized(self):
         """A link that comes and goes has a line for either, and then one for all that happened since."""
         lines = lines_said(self)
         said = self.said

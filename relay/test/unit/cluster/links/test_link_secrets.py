@@ -58,7 +58,7 @@ class Openings(SynchronousTestCase):
         self.assertEqual(error.refusal, code)
         return str(error)
 
-    def test_one_secret(self):
+    def test_secret_on_one_side_only_is_rejected(self):
         """A node with a secret and one without refuse one another, whichever dials, before any proof."""
         for secrets in ((b"s", b""), (b"", b"s")):
             pair = Pair(secrets)
@@ -71,7 +71,7 @@ class Openings(SynchronousTestCase):
             self.assertIn("node 1 has a secret" if secrets[0] else "node 1 has no secret", acceptors)
             self.assertEqual(diallers, acceptors)
 
-    def test_key_taken_out(self):
+    def test_stripping_key_cannot_disable_encryption(self):
         """Who takes the key out of a hello gets no link in clear, whichever hello it is."""
         for dialled, hello in ((0, hello_of(1)(2)), (2, hello_of(2)(1))):
             handshake = side(b"s", hello_of(3 - hello.node), anybody, dialled)
@@ -79,7 +79,7 @@ class Openings(SynchronousTestCase):
                 handshake.begin()
             self.assertIn("no secret", self.refused(REFUSED_SECRET, handshake.receive, encode_hello(hello)))
 
-    def test_another_key(self):
+    def test_substituted_key_is_detected(self):
         """Who puts his own key in place of a node's is found out by the proof: by the acceptor, or by the dialler."""
         mallory = X25519PrivateKey.from_private_bytes(b"m" * 32).public_key().public_bytes_raw()
 
@@ -104,7 +104,7 @@ class Openings(SynchronousTestCase):
         dialler.begin()
         self.refused(REFUSED_SECRET, dialler.receive, *said[1])
 
-    def test_replayed_records(self):
+    def test_replayed_records_are_rejected(self):
         """Nor do its records open on another link of the same nodes."""
         (record,) = Pair().records(b"frame")
         later = side(b"s", hello_of(1), anybody, 2, ephemeral=b"e" * 32)
@@ -115,7 +115,7 @@ class Openings(SynchronousTestCase):
         assert keys is not None
         self.assertNotEqual(StreamSealer(1, keys.receiving).seal(framed(b"frame")), record)
 
-    def test_low_order(self):
+    def test_low_order_key_is_rejected(self):
         """A key with which everybody has the same secret is refused, though its sender knows the cluster's."""
         for point in LOW_ORDER:
             for dialled in (0, 2):
@@ -131,13 +131,13 @@ class Openings(SynchronousTestCase):
                 self.assertIn("node 2 sent an invalid public key", reason)
                 self.assertIsNone(handshake.take_keys())
 
-    def test_low_order_points(self):
+    def test_library_rejects_low_order_points(self):
         """They are such points: the library, which is what notices, takes none of them."""
         private = X25519PrivateKey.from_private_bytes(b"p" * 32)
         for point in LOW_ORDER:
             self.assertRaises(ValueError, private.exchange, X25519PublicKey.from_public_bytes(point))
 
-    def test_first_version(self):
+    def test_first_version_peer_learns_supported_version(self):
         """A node of the first version is told which one is spoken here, whether it dials or answers, with a secret or
         without."""
         for secret in (b"", b"s"):
@@ -149,7 +149,7 @@ class Openings(SynchronousTestCase):
                 reason = self.refused(REFUSED_VERSION, handshake.receive, msgspec.msgpack.encode(old))
                 self.assertEqual(reason, "node 2 speaks version 1 of the link, this one 2 to 3")
 
-    def test_later_version(self):
+    def test_later_version_peer_learns_supported_version(self):
         """So is a later one, whatever its hello looks like."""
         hello = ["c", 2, b"\x02" * 16, 1, 1, "tcp:h2:1", [], b"\x02" * 16, b"k" * 32]
         for rest, who in ((([], "the other node"), (["c", 2, {"a": 1}], "the other node"), ([*hello, 9], "node 2"))):
@@ -157,13 +157,13 @@ class Openings(SynchronousTestCase):
             reason = self.refused(REFUSED_VERSION, receive, msgspec.msgpack.encode([1, 9, *rest]))
             self.assertEqual(reason, f"{who} speaks version 9 of the link, this one 2 to 3")
 
-    def test_key_of_another_size(self):
+    def test_key_of_wrong_size_is_rejected(self):
         """A key has 32 bytes."""
         for size in (0, 31, 33):
             frame = encode_hello(hello_of(1, key=bytes(size))(2))
             self.refused(REFUSED_PROTOCOL, side(b"s", hello_of(2), anybody).receive, frame)
 
-    def test_no_key_without_a_proof(self):
+    def test_key_exchange_requires_authentication(self):
         """Whoever does not know the secret does not make the acceptor exchange keys, which costs most."""
         acceptor = side(b"t", hello_of(2), anybody)
         dialler = side(b"s", hello_of(1), anybody, 2)
@@ -171,7 +171,7 @@ class Openings(SynchronousTestCase):
         with mock.patch("relay.cluster.links.handshake.agree", self.fail):
             self.refused(REFUSED_SECRET, acceptor.receive, proof or b"")
 
-    def test_another_incarnation(self):
+    def test_incarnation_mismatch_is_reported_with_proof(self):
         """That its directory is another one is told to a node that has proved its secret, with a proof."""
         refused = (REFUSED_INCARNATION, "emptied" * 100)
         dialler, acceptor = side(b"s", hello_of(1), anybody, 2), side(b"s", hello_of(2), lambda _: refused)
@@ -194,7 +194,7 @@ class Openings(SynchronousTestCase):
         again.receive(encode_hello(hello_of(2, key=b"k" * 32)(1)))
         self.assertFalse(self.assertRaises(LinkRefused, again.receive, told).sure)
 
-    def test_stranger_with_another_incarnation(self):
+    def test_stranger_learns_nothing_about_incarnations(self):
         """A node that does not know the secret, or has none, is not told that, nor given a proof of anything."""
         refused = (REFUSED_INCARNATION, "emptied")
         for secret in (b"t", b""):
@@ -213,7 +213,7 @@ class Openings(SynchronousTestCase):
         self.assertEqual(msgspec.msgpack.decode(told), [3, REFUSED_INCARNATION, "emptied"])
         self.assertTrue(self.assertRaises(LinkRefused, dialler.receive, told).sure)
 
-    def test_two_at_once(self):
+    def test_first_of_two_nodes_with_one_id_wins(self):
         """Of two new nodes with one id whose handshakes overlap, the first to prove is known, and the other refused,
         whether they dial or are dialled, with a secret or without."""
         for secret in (b"s", b""):
@@ -242,7 +242,7 @@ class Openings(SynchronousTestCase):
                 self.refused(REFUSED_INCARNATION, waiting[0][0].receive, waiting[0][1])
                 self.assertFalse(waiting[0][0].done)
 
-    def test_ends_the_node(self):
+    def test_node_stops_only_on_certain_rejection(self):
         """A node ends when that is sure, and not otherwise."""
         for theirs, sure, code in product((True, False), (True, False), (REFUSED_INCARNATION, REFUSED_SECRET)):
             service = mock.Mock()

@@ -171,7 +171,7 @@ class TransportTests(SynchronousTestCase):
             self.no_answer()
         self.assertEqual(len(self.receiver.told), 3)
 
-    def test_gone_soon(self):
+    def test_short_lived_link_is_redialled_immediately(self):
         """So is one that did not live, again and again, if it was not there in between."""
         for _ in range(3):
             told = len(self.receiver.told)
@@ -181,7 +181,7 @@ class TransportTests(SynchronousTestCase):
             self.assertEqual(self.receiver.told[told:], [("linked", 2), ("unlinked", 2), ("unreachable", 2)])
             self.next_attempt()
 
-    def test_comes_back(self):
+    def test_reconnected_link_is_not_an_outage(self):
         """A link that broke, with the node still there, is no outage."""
         link, _ = self.connect()
         self.reactor.advance(LIVED_S)
@@ -202,7 +202,7 @@ class TransportTests(SynchronousTestCase):
             self.reactor.advance(0.01)
         return float(self.reactor.seconds() - before)
 
-    def test_falls_again_and_again(self):
+    def test_flapping_link_backs_off(self):
         """Links that stand and are lost soon are tried ever more rarely but for the first; one that lives ends it."""
         times = [round(self.lost(self.connect()[0]), 3) for _ in range(10)]
         self.assertEqual(times, sorted(times))
@@ -230,7 +230,7 @@ class TransportTests(SynchronousTestCase):
         self.assertEqual(times, sorted(times))
         self.assertAlmostEqual(times[-1], self.transport.options.retry_s_max, places=1)
 
-    def test_ended_by_the_other(self):
+    def test_link_ended_by_bad_input_is_redialled_later(self):
         """A link that ended by what came on it is not tried at once, and tells of its node and no refusal."""
         lines = lines_said(self)
         link, _ = self.connect()
@@ -243,7 +243,7 @@ class TransportTests(SynchronousTestCase):
         self.assertEqual(lines[-1].split(" at ")[0], "the link to node 2")
         self.assertIn("the acceptor sent data after the handshake", lines[-1])
 
-    def test_backs_off(self):
+    def test_dial_attempts_back_off(self):
         """Attempts become rarer, to a limit."""
         times = []
         for _ in range(12):
@@ -267,7 +267,7 @@ class TransportTests(SynchronousTestCase):
         self.accepted(2)
         self.assertEqual(len(self.reactor.tcpClients), attempts + 1)
 
-    def test_refused_by_the_other(self):
+    def test_rejection_is_reported_and_retried(self):
         """A refusal is told to the node with its code, and tried again later."""
         protocol = self.factory().buildProtocol(None)
         protocol.makeConnection(StringTransport())
@@ -353,7 +353,7 @@ class TransportTests(SynchronousTestCase):
         self.reactor.advance(2.0)
         self.assertEqual(self.reactor.tcpClients[-1][0], "h2")
 
-    def test_bad_peers(self):
+    def test_bad_peers_are_rejected_and_logged(self):
         """Wrong cluster, version, secret, garbage, another protocol, an oversized frame: refused with one line each."""
         bad: list[tuple[dict[str, Any], bytes, str]] = [
             ({"cluster": "x"}, b"s", "another cluster"),
@@ -375,7 +375,7 @@ class TransportTests(SynchronousTestCase):
             self.assertIn(reason, self.complaints[-1])
         self.assertEqual((self.met, self.receiver.told), ([], []))
 
-    def test_bad_frames(self):
+    def test_bad_frame_ends_link(self):
         """A frame that the receiver refuses, or one over the limit, ends that link."""
         too_long = LENGTH.pack(self.transport.options.frame_bytes_max + 1)
         for data, reason in ((framed(b"bad", b"good"), "a bad frame"), (too_long, "bytes")):
@@ -386,7 +386,7 @@ class TransportTests(SynchronousTestCase):
             self.assertIn(reason, self.complaints[-1])
         self.assertEqual(self.receiver.told, [])
 
-    def test_changed_on_the_way(self):
+    def test_tampered_record_ends_link(self):
         """A record that was changed on its way ends its link, and is one line in the log."""
         lines = lines_said(self)
         protocol, wire, sealer = self.accepted(3)
@@ -400,7 +400,7 @@ class TransportTests(SynchronousTestCase):
 
     # --- the log ----------------------------------------------------------------------------------------------------
 
-    def test_said_once(self):
+    def test_repeated_rejection_is_logged_once(self):
         """The same refusal of the same address is one line in a while, whatever the other side makes of its text."""
         lines = lines_said(self)
         for number in range(100):
@@ -437,7 +437,7 @@ class TransportTests(SynchronousTestCase):
         assert isinstance(protocol, IncomingLink)
         return protocol
 
-    def test_strangers_make_room(self):
+    def test_source_with_most_handshakes_is_evicted(self):
         """Whoever has most connections that have not shaken hands makes room: the node that has one does not."""
         self.transport.options = LinkOptions(links_max=WAITING_MAX + 2)
         node = self.comes("10.0.0.1")

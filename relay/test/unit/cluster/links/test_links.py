@@ -93,7 +93,7 @@ class HandshakeTests(SynchronousTestCase):
             REFUSED_SECRET, side(b"s", hello_of(1), anybody, 2), side(b"t", hello_of(2), anybody)
         )
 
-    def test_secret_of_the_acceptor(self):
+    def test_acceptor_must_prove_secret(self):
         """An acceptor that takes any proof and cannot give one is refused, too; so is a reflected one."""
         dialler = side(b"s", hello_of(1), anybody, 2)
         dialler.begin()
@@ -111,7 +111,7 @@ class HandshakeTests(SynchronousTestCase):
             side(b"s", hello_of(2), lambda hello: self.fail("asked")),
         )
 
-    def test_versions_overlap(self):
+    def test_newer_peer_with_common_version_is_accepted(self):
         """A newer one that still speaks an older one is taken, whatever it says behind what is known here."""
         hello = msgspec.msgpack.decode(side(b"s", hello_of(1), anybody, 2).begin())
         hello[1] = VERSION + 4
@@ -128,7 +128,7 @@ class HandshakeTests(SynchronousTestCase):
         self.assertEqual((dialler.peer.purpose, acceptor.peer.purpose), (MESSAGES, MESSAGES))
         self.refused(REFUSED_PROTOCOL, Handshake(b"", b"", hello_of(1), anybody, 2, 9), side(b"", hello_of(2)))
 
-    def test_other_node(self):
+    def test_unexpected_node_means_wrong_address(self):
         """Where another node answers than the one that was dialled, the address is wrong."""
         self.refused(REFUSED_NODE, side(b"s", hello_of(1), anybody, 3), side(b"s", hello_of(2), anybody))
 
@@ -172,7 +172,7 @@ class OldHello(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unkno
 class OldVersionTests(SynchronousTestCase):
     """Links with nodes of version 2, for the time of an upgrade."""
 
-    def test_called_by_one(self):
+    def test_old_dialler_gets_readable_response(self):
         """It gets an answer that it can read, with and without a secret."""
         for secret in (b"", b"s"):
             dialler = Handshake(secret, bytes(32) if secret else b"", hello_of(1), anybody, 2, RAFT, VERSION_MIN)
@@ -184,7 +184,7 @@ class OldVersionTests(SynchronousTestCase):
             dialler.receive(answer or b"")
             self.assertIsNotNone(dialler.peer)
 
-    def test_new_array(self):
+    def test_version_is_read_from_newer_hello(self):
         """It reads the version of a newer array, as all that it needs to refuse it."""
         asked = side(b"s", hello_of(1), anybody, 2).begin()
         self.assertRaises(msgspec.DecodeError, msgspec.msgpack.decode, asked, type=OldHello)
@@ -264,7 +264,7 @@ class OutgoingTests(SynchronousTestCase):
         self.assertEqual(self.taken(), framed(b"u1", b"u2", b"b1", b"b2", b"s1"))
         self.assertEqual(self.link.lane_bytes, [0, 0, 0])
 
-    def test_pauses_again(self):
+    def test_backpressure_applies_after_each_frame(self):
         """A transport that has enough after one frame gets one frame; a heartbeat that came then is the next."""
         self.up()
         self.link.pauseProducing()

@@ -67,7 +67,7 @@ class MessageTests(SynchronousTestCase):
 
     @settings(max_examples=60, deadline=None)
     @given(messages())
-    def test_there_and_back(self, message: Message) -> None:
+    def test_messages_round_trip(self, message: Message) -> None:
         """What is decoded is what was encoded, from bytes and from a view of a larger buffer."""
         encoded = encode_message(message)
         self.assertEqual(decode_message(encoded), message)
@@ -122,7 +122,7 @@ class MessageTests(SynchronousTestCase):
         start = encode_message(Message(MSG_APP))[:7]
         self.assertRaises(CodecError, decode_message, start[:7] + b"\xdd\xff\xff\xff\xff")
 
-    def test_deep_nesting(self) -> None:
+    def test_deep_nesting_does_not_exhaust_stack(self) -> None:
         """Responses within responses do not exhaust the stack."""
         head = encode_message(Message(MSG_HEARTBEAT))[:-1]
         self.assertRaises(CodecError, decode_message, (head + b"\x91") * 20000 + head + b"\x90")
@@ -143,12 +143,12 @@ class ConfChangeTests(SynchronousTestCase):
             ),
         )
     )
-    def test_there_and_back(self, change: ConfChange | ConfChangeV2) -> None:
+    def test_conf_changes_round_trip(self, change: ConfChange | ConfChangeV2) -> None:
         """Both formats."""
         kind, payload = encode_conf_change(change)
         self.assertEqual(decode_conf_change(Entry(kind, 1, 1, payload)), change)
 
-    def test_nothing_is_an_empty_change(self) -> None:
+    def test_empty_change_has_no_payload(self) -> None:
         """No payload at all: it counts nothing against limits."""
         self.assertEqual(encode_conf_change(None), (ENTRY_CONF_CHANGE_V2, b""))
         self.assertEqual(decode_conf_change(Entry(ENTRY_CONF_CHANGE_V2)), ConfChangeV2())

@@ -69,7 +69,7 @@ class LogTests(SynchronousTestCase):
 
     @settings(max_examples=100, deadline=None)
     @given(logs, st.integers(0, 9), st.integers(0, 5))
-    def test_where_two_logs_may_agree(self, content: list[int], index: int, term: int) -> None:
+    def test_highest_possible_match_is_found(self, content: list[int], index: int, term: int) -> None:
         """The highest position at or below the index whose term is not above the one given."""
         log = log_over(stored(entries(*content)))
         found = find_conflict_by_term(log, index, term)
@@ -79,7 +79,7 @@ class LogTests(SynchronousTestCase):
         wanted = max((at for at in range(1, index + 1) if content[at - 1] <= term), default=0)
         self.assertEqual(found, (wanted, content[wanted - 1] if wanted else 0))
 
-    def test_compacted_entries(self) -> None:
+    def test_last_compacted_term_stays_known(self) -> None:
         """They are gone, but the term of the last of them is known."""
         storage = stored(entries(1, 1, 2, 2))
         storage.compact(2)
@@ -109,7 +109,7 @@ class LogTests(SynchronousTestCase):
         self.assertRaises(RaftInvariantError, log.append, entries(2, first=2))
         self.assertRaises(RaftInvariantError, log.maybe_append, 1, 1, entries(2, first=2), 0)
 
-    def test_what_is_handed_out_to_be_applied(self) -> None:
+    def test_only_durable_entries_are_applied_asynchronously(self) -> None:
         """With asynchronous writes only what is durable; never while a snapshot waits."""
         log = log_over(stored(entries(1)), entries(1, first=2))
         log.commit_to(2)
@@ -123,7 +123,7 @@ class LogTests(SynchronousTestCase):
         self.assertEqual((log.last_index, log.last_term, log.first_index(), log.committed), (9, 3, 10, 9))
         self.assertEqual((log.term(9), log.snapshot().index), (3, 9))
 
-    def test_scanning_in_pages(self) -> None:
+    def test_scan_visits_entries_page_by_page(self) -> None:
         """Every entry is looked at, a page at a time, until one is found."""
         log = log_over(stored(entries(1, 1, 1)), entries(2, 2, first=4))
         seen: list[int] = []
@@ -138,7 +138,7 @@ class LogTests(SynchronousTestCase):
 
     @settings(max_examples=100, deadline=None)
     @given(st.lists(st.binary(max_size=5), max_size=6), st.integers(0, 200))
-    def test_limit_size(self, payloads: list[bytes], size_max: int) -> None:
+    def test_size_limit_keeps_at_least_one_entry(self, payloads: list[bytes], size_max: int) -> None:
         """The longest prefix within the limit, and at least one entry."""
         all_entries = tuple(Entry(data=payload) for payload in payloads)
         cut = limit_size(all_entries, size_max)
@@ -171,7 +171,7 @@ class UnstableTests(SynchronousTestCase):
         log.append(entries(3, first=1))
         self.assertEqual([(entry.term, entry.index) for entry in log.unstable.next_entries()], [(3, 1)])
 
-    def test_stable_to(self) -> None:
+    def test_stable_to_drops_only_stored_prefix(self) -> None:
         """The prefix that the storage has goes; an entry of another term, or one that is not here, means nothing."""
         storage = stored()
         log = log_over(storage, entries(1, 1, 2))
@@ -187,7 +187,7 @@ class UnstableTests(SynchronousTestCase):
         tail.stable_to(2, 3)
         self.assertEqual((tail.offset, tail.entries, terms(log)), (4, [], [1, 1, 2]))
 
-    def test_a_snapshot_waits(self) -> None:
+    def test_snapshot_is_handed_out_once(self) -> None:
         """It is handed out once, and goes when the storage has it; another one that came since stays."""
         log = log_over(stored(entries(1)))
         tail = log.unstable
@@ -202,7 +202,7 @@ class UnstableTests(SynchronousTestCase):
         tail.stable_snapshot_to(7)
         self.assertIsNone(tail.snapshot)
 
-    def test_out_of_bounds(self) -> None:
+    def test_out_of_bounds_access_fails(self) -> None:
         """What is not here cannot be had."""
         tail = log_over(stored(), entries(1, 1)).unstable
         for low, high in ((0, 1), (1, 4), (3, 2)):
@@ -216,7 +216,7 @@ class MemoryStorageTests(SynchronousTestCase):
     @given(
         st.lists(st.tuples(st.sampled_from(["append", "compact"]), st.integers(1, 9), st.integers(1, 4)), max_size=12)
     )
-    def test_against_a_list(self, operations: list[tuple[str, int, int]]) -> None:
+    def test_storage_matches_list_model(self, operations: list[tuple[str, int, int]]) -> None:
         """Appending replaces from the first index on; compacting drops up to an index."""
         storage, twin, gone, term = MemoryStorage(), [0], 0, 1
         for kind, index, count in operations:
@@ -266,7 +266,7 @@ class MemoryStorageTests(SynchronousTestCase):
         self.assertEqual((storage.first_index(), storage.last_index(), storage.term(7)), (8, 7, 3))
         self.assertEqual(storage.initial_state()[1].voters, (1,))
 
-    def test_the_first_configuration(self) -> None:
+    def test_empty_snapshot_sets_first_configuration(self) -> None:
         """A snapshot of nothing may bring it."""
         storage = MemoryStorage()
         storage.apply_snapshot(Snapshot(b"", 0, 0, ConfState((1, 2))))

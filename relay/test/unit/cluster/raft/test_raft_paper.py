@@ -290,7 +290,7 @@ class ReplicationTests(SynchronousTestCase):
         member.raw.step(Message(MSG_APP, 1, 2, 3, 1, 2, (), 4))
         self.assertEqual(member.raw.raft.log.committed, 2)
 
-    def test_the_consistency_check(self) -> None:
+    def test_append_needs_matching_previous_entry(self) -> None:
         """An append is refused unless the entry before it is there, of the same term."""
         for log_term, index, fits in (
             (0, 0, True),
@@ -373,7 +373,7 @@ class ReplicationTests(SynchronousTestCase):
         cluster.settle()
         self.assertEqual(member.log()[: len(before)], before)
 
-    def test_a_slow_follower_holds_nobody_up(self) -> None:
+    def test_slow_follower_does_not_delay_commit(self) -> None:
         """A proposal waits for a majority and for nobody else."""
         cluster = Cluster(5)
         member = cluster.elect(1)

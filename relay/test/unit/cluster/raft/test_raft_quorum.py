@@ -63,13 +63,13 @@ class QuorumTests(SynchronousTestCase):
 
     @settings(max_examples=100, deadline=None)
     @given(voters, acknowledged)
-    def test_committed_index(self, of: frozenset[int], indexes: dict[int, int]) -> None:
+    def test_committed_index_is_highest_on_a_majority(self, of: frozenset[int], indexes: dict[int, int]) -> None:
         """The index that some majority has reached, and no majority a greater one."""
         self.assertEqual(committed_index(of, indexes.get), committed_by_definition(of, indexes))
 
     @settings(max_examples=100, deadline=None)
     @given(voters, votes)
-    def test_vote_result(self, of: frozenset[int], given_votes: dict[int, bool]) -> None:
+    def test_vote_is_won_lost_or_pending(self, of: frozenset[int], given_votes: dict[int, bool]) -> None:
         """Won, lost or open."""
         self.assertEqual(vote_result(of, given_votes), vote_by_definition(of, given_votes))
 
@@ -120,7 +120,7 @@ class ConfigurationTests(SynchronousTestCase):
 
     @settings(max_examples=100, deadline=None)
     @given(steps)
-    def test_any_sequence_of_changes(self, sequence: list[tuple[str, bool, list[ConfChangeSingle]]]) -> None:
+    def test_changes_keep_configuration_valid(self, sequence: list[tuple[str, bool, list[ConfChangeSingle]]]) -> None:
         """Each change is refused without a trace or leads to a sound configuration, whose stored form restores it."""
         here = changer()
         for kind, auto_leave, changes in [("simple", False, [ConfChangeSingle(ADD_NODE, 1)]), *sequence]:
@@ -161,7 +161,7 @@ class ConfigurationTests(SynchronousTestCase):
             for new in majorities(after.incoming):
                 self.assertTrue(old & new)
 
-    def test_the_notation(self) -> None:
+    def test_change_notation_round_trips(self) -> None:
         """``v1 l2 r3 u4`` and back; anything else is refused."""
         text = "v1 l2 r3 u4"
         self.assertEqual(describe_conf_changes(parse_conf_changes(text)), text)
@@ -185,7 +185,7 @@ class ConfigurationTests(SynchronousTestCase):
         ):
             self.assertRaises(BadConfChange, changer(configuration, progress).simple, ())
 
-    def test_an_unknown_step(self) -> None:
+    def test_unknown_step_is_rejected(self) -> None:
         """It is refused."""
         self.assertRaises(BadConfChange, changer().simple, (ConfChangeSingle(9, 1),))
 

@@ -214,7 +214,7 @@ class LimitTests(SynchronousTestCase):
 class ReadOnlyTests(SynchronousTestCase):
     """The bookkeeping by itself."""
 
-    def test_numbers_and_contexts(self) -> None:
+    def test_context_confirms_all_earlier_reads(self) -> None:
         """A context carries the number of the last waiting read; acknowledging it confirms all up to there."""
         reads = ReadOnly(10)
         self.assertEqual(reads.context(), b"")

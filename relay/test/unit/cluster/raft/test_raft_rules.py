@@ -53,7 +53,7 @@ def appends(messages: list[Message], to: int) -> list[list[bytes]]:
 class LimitTests(SynchronousTestCase):
     """What a leader keeps within bounds."""
 
-    def test_uncommitted_payload(self) -> None:
+    def test_uncommitted_payload_is_limited(self) -> None:
         """Over the limit proposals are dropped; what is applied makes room; anything fits into an empty tail."""
         cluster = Cluster(uncommitted_size_max=10)
         leader = cluster.elect(1)
@@ -87,7 +87,7 @@ class LimitTests(SynchronousTestCase):
         self.assertRaises(ProposalDropped, leader.raw.propose_all, (Entry(data=b"c"), Entry(data=b"d" * 9)))
         self.assertEqual(leader.raw.raft.log.last_index, 3)
 
-    def test_the_window_in_messages(self) -> None:
+    def test_messages_in_flight_are_limited(self) -> None:
         """No more than the limit are in flight to a node; an acknowledgement lets the next ones go."""
         leader = Cluster(inflight_max=2).elect(1)
         for data in (b"a", b"b", b"c"):
@@ -96,7 +96,7 @@ class LimitTests(SynchronousTestCase):
         leader.raw.step(Message(MSG_APP_RESP, 1, 2, 1, 0, 2))
         self.assertEqual([sent for sent in appends(leader.handle(), 2) if sent], [[b"c"]])
 
-    def test_the_window_in_bytes(self) -> None:
+    def test_bytes_in_flight_are_limited(self) -> None:
         """The byte limit may be passed by one message and then holds."""
         leader = Cluster(inflight_size_max=10, message_size_max=10).elect(1)
         for data in (b"a" * 6, b"b" * 6, b"c"):
@@ -117,7 +117,7 @@ class LimitTests(SynchronousTestCase):
         leader.raw.propose(b"c")
         self.assertEqual(appends(leader.handle(), 2), [])
 
-    def test_the_size_of_an_append(self) -> None:
+    def test_append_size_is_limited(self) -> None:
         """Entries are cut to the limit, at least one in each message."""
         limit = 2 * (ENTRY_OVERHEAD_BYTES + 1)
         cluster = Cluster(message_size_max=limit)
@@ -132,7 +132,7 @@ class LimitTests(SynchronousTestCase):
         sent = [one for one in appends(leader.handle(), 3) if one]
         self.assertEqual(sent, [[b"a", b"b"], [b"c"], [b"d" * 200], [b"e"]])
 
-    def test_what_is_handed_out_to_be_applied(self) -> None:
+    def test_committed_entries_are_handed_out_up_to_limit(self) -> None:
         """Committed entries are handed out up to the limit, and the rest after those are applied."""
         cluster = Cluster(committed_size_max=2 * (ENTRY_OVERHEAD_BYTES + 1))
         leader = cluster.elect(1)
@@ -208,7 +208,7 @@ class ProgressTests(SynchronousTestCase):
         leader.raw.step(Message(MSG_HEARTBEAT_RESP, 1, 3, 1))
         self.assertEqual(appends(leader.handle(), 3), [])
 
-    def test_a_snapshot_that_arrived(self) -> None:
+    def test_delivered_snapshot_is_followed_by_probe(self) -> None:
         """Reported as delivered, it is probed behind it, after the next heartbeat's answer."""
         leader = self._leader_with_snapshot()
         leader.raw.report_snapshot(3, failed=False)
@@ -217,7 +217,7 @@ class ProgressTests(SynchronousTestCase):
         leader.raw.report_snapshot(3, failed=True)
         self.assertEqual(pr.next, 4)
 
-    def test_a_snapshot_that_failed(self) -> None:
+    def test_failed_snapshot_is_resent_after_heartbeat(self) -> None:
         """It is sent again after the next heartbeat's answer, not before."""
         leader = self._leader_with_snapshot()
         leader.raw.report_snapshot(3, failed=True)
@@ -297,13 +297,13 @@ class DoorTests(SynchronousTestCase):
         raw.ready()
         self.assertRaises(RaftInvariantError, raw.advance)
 
-    def test_nothing_to_do(self) -> None:
+    def test_idle_follower_has_no_ready(self) -> None:
         """A node that follows in silence has no Ready, and an empty one if asked."""
         raw = Member(1, stored()).raw
         self.assertFalse(raw.has_ready())
         self.assertEqual(describe_ready(raw.ready()), "<empty Ready>")
 
-    def test_followers_may_be_told_not_to_forward(self) -> None:
+    def test_proposal_forwarding_can_be_disabled(self) -> None:
         """Then a proposal at a follower is dropped."""
         cluster = Cluster(disable_proposal_forwarding=True)
         cluster.elect(1)
@@ -329,7 +329,7 @@ class DoorTests(SynchronousTestCase):
         cluster.settle()
         self.assertEqual(cluster[1].data, [b"x", b"x"])
 
-    def test_status(self) -> None:
+    def test_status_shows_progress_only_on_leader(self) -> None:
         """A picture of the leader with its members; a follower shows no progress."""
         cluster = Cluster()
         status = cluster.elect(1).raw.status()
@@ -398,7 +398,7 @@ class StartTests(SynchronousTestCase):
 class TextTests(SynchronousTestCase):
     """What the core says about itself."""
 
-    def test_nobody_listens(self) -> None:
+    def test_disabled_log_level_formats_nothing(self) -> None:
         """Below the level of the logger nothing is formatted."""
 
         class Unspeakable:

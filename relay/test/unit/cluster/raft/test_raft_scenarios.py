@@ -68,7 +68,7 @@ class CommandTests(SynchronousTestCase):
             status = main([*options, str(path)])
         return status, output.getvalue().replace(str(path), "FILE")
 
-    def test_a_file_that_holds(self) -> None:
+    def test_passing_file_prints_summary(self) -> None:
         """One line with the numbers, exit status 0."""
         self.assertEqual(self.run_main(GOOD, "--level", "strict"), (0, "FILE 3/3\n"))
 
@@ -133,12 +133,12 @@ class FormatTests(SynchronousTestCase):
         self.assertEqual(only.expected, "a\n\nb\n")
         self.assertRaises(ScenarioError, list, parse_scenario("do\n----\n----\na\n\nb\n----\n"))
 
-    def test_log_lines(self) -> None:
+    def test_log_lines_are_stripped(self) -> None:
         """Lines of the four levels go, at any depth of indentation; nothing left stands as ok."""
         self.assertEqual(without_log_lines("> 1 x\n  INFO a\n  b\nWARN c\nDEBUG d\nERROR e\n"), "> 1 x\n  b\n")
         self.assertEqual(without_log_lines("INFO a\n"), "ok\n")
 
-    def test_first_difference(self) -> None:
+    def test_first_difference_is_found(self) -> None:
         """Also where one text is the beginning of the other."""
         self.assertIn("line 2", first_difference("a\nb\n", "a\nc\n"))
         self.assertIn("line 2", first_difference("a\n", "a\nb\n"))

@@ -107,7 +107,7 @@ class TransferTests(SynchronousTestCase):
         self.assertEqual(cluster.leaders(), [3])
         self.assertEqual(cluster[3].data, [b"x"])
 
-    def test_proposals_stop_meanwhile(self) -> None:
+    def test_proposals_are_dropped_during_transfer(self) -> None:
         """While it hands over, the leader accepts nothing new."""
         leader = Cluster().elect(1)
         leader.raw.transfer_leadership(2)
@@ -307,7 +307,7 @@ class PreVoteTests(SynchronousTestCase):
             self.assertEqual((answer.type, answer.term, answer.reject), (MSG_PRE_VOTE_RESP, 5, False))
         self.assertEqual((member.raw.raft.term, member.raw.raft.vote), (4, 1))
 
-    def test_a_log_that_is_behind_gets_none(self) -> None:
+    def test_outdated_log_gets_no_pre_vote(self) -> None:
         """A server whose log is not up to date could not win, so it does not begin."""
         member = Member(1, stored(entries(1, 1), term=1))
         member.raw.step(Message(MSG_PRE_VOTE, 1, 2, 2, 1, 1))

@@ -59,7 +59,7 @@ class GapFillTests(Case):
         self.all.until(lambda: not slot.view.damage)
         self.all.run(0.5)
 
-    def test_node_dies(self):
+    def test_nothing_is_lost_when_node_dies(self):
         self.listen("disk/a")
         self.send(b"1")
         self.receive(self.said(self.ann))

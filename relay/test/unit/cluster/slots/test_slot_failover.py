@@ -34,7 +34,7 @@ class Failover(SynchronousTestCase):
             self.cluster.groups.run(STEP_S)
         return sent
 
-    def test_steady_publisher(self):
+    def test_steady_publisher_recovers_after_gap(self):
         """Who goes on publishing does not stay behind the gap: each publication is one entry again."""
         cluster, group = self.cluster, self.cluster.slot(self.a, "c").group
         sent = self.stream(5)
@@ -62,7 +62,7 @@ class Failover(SynchronousTestCase):
         cluster.until(lambda: all(each.context for each in sent), 1.0)
         self.assertEqual([each.offset for each in sent], [2, 3, 4, 5, 6, 7])
 
-    def test_order_of_reports(self):
+    def test_publications_are_reported_in_channel_order(self):
         """A publication is reported behind an earlier one of its channel, whose batch waits for a slower group: groups
         of subscribers get them as they are reported. Other groups do not wait."""
         cluster, history = self.cluster, self.cluster.nodes[1].history
@@ -140,12 +140,12 @@ class Keys(SynchronousTestCase):
             found.append(self.group.applied - self.over)
         return found
 
-    def test_oldest_first(self):
+    def test_oldest_keys_are_evicted_first(self):
         """Over the limit the oldest go, not all."""
         kept = self.kept(2000)[600:]
         self.assertEqual((min(kept) > 550, max(kept)), (True, 600))
 
-    def test_new_leader(self):
+    def test_new_leader_knows_key_ages(self):
         """It knows their ages."""
         self.group.leading = False
         self.kept(590)

@@ -60,7 +60,7 @@ class MemoryTests(SynchronousTestCase):
         self.all.run(0.05)
         return guest, msgspec.json.decode(answer.body)
 
-    def test_one_history(self):
+    def test_all_nodes_share_one_history(self):
         """Publications of all nodes have one order, and who comes back at another node recovers."""
         hearers = [self.subscriber(node)[0] for node in (1, 2, 3)]
         publishers = [self.guest(node) for node in (1, 2, 3)]
@@ -74,7 +74,7 @@ class MemoryTests(SynchronousTestCase):
         back, said = self.subscriber(self.third, since={"offset": 4, "epoch": heard[0][0][0]})
         self.assertEqual((said["recovered"], places(back.take(kinds.EVENT))), (True, heard[0][4:]))
 
-    def test_handed_on(self):
+    def test_history_is_handed_to_new_leader(self):
         """Another leader has it all, in several pieces: publications, keys, and what stands for an empty channel."""
         self.patch(history_transfer, "PIECE_BYTES", 300)
         _, empty = self.subscriber(self.third)
@@ -100,12 +100,12 @@ class MemoryTests(SynchronousTestCase):
         second = self.ask(self.guest(self.third), kinds.PUBLISH, b"2")
         self.assertEqual(places([second])[0][:2], (first.get(kinds.EPOCH), 2))
 
-    def test_stops_with_nothing(self):
+    def test_leader_without_data_stops_immediately(self):
         """One that has nothing need not stay, and serves as long as it does."""
         self.successResultOf(Deferred.fromCoroutine(self.all.leaders[self.leader].hand_over()))
         self.assertEqual(self.ask(self.guest(self.third), kinds.PUBLISH, b"1").get(kinds.OFFSET), 1)
 
-    def test_leaders_change(self):
+    def test_leader_changes_lose_nothing(self):
         """However often, under publications of all nodes: none is refused, lost, doubled or out of order."""
         dice = random.Random(5)
         hearers = [self.subscriber(node)[0] for node in (1, 2, 3)]
@@ -125,7 +125,7 @@ class MemoryTests(SynchronousTestCase):
         bodies = [body for *_, body in heard[0]]
         self.assertEqual(sorted(bodies, key=lambda body: body[0]), sorted(bodies))
 
-    def test_leader_dies(self):
+    def test_leader_death_starts_new_epoch(self):
         """A publication waits for the next one. The history begins anew, and who was away is told so."""
         ann = self.guest(self.third)
         hearer, _ = self.subscriber(self.second)
@@ -138,7 +138,7 @@ class MemoryTests(SynchronousTestCase):
         _, said = self.subscriber(self.third, since={"offset": 1, "epoch": before.get(kinds.EPOCH)})
         self.assertEqual((said["recovered"], [each.body for each in hearer.take(kinds.EVENT)]), (False, [b"1", b"2"]))
 
-    def test_cut_off(self):
+    def test_isolated_node_rejects_and_discards_its_history(self):
         """Alone a node refuses. What it had as the leader is void when it is back, and its subscribers are sent away
         to recover."""
         ann, bob = self.guest(self.leader), self.guest(self.third)
@@ -157,14 +157,14 @@ class MemoryTests(SynchronousTestCase):
         self.assertNotEqual(during.get(kinds.EPOCH), before.get(kinds.EPOCH))
         self.assertEqual((after.get(kinds.EPOCH), after.get(kinds.OFFSET)), (during.get(kinds.EPOCH), 2))
 
-    def test_no_answer(self):
+    def test_unanswered_publication_has_unknown_outcome(self):
         """A publication whose answer does not come ends as unknown."""
         ann = self.guest(self.third)
         self.ask(ann, kinds.PUBLISH, b"1")
         self.all.messages.transports[self.leader].held.add(self.third)
         self.assertEqual(self.ask(ann, kinds.PUBLISH, b"2").get(kinds.OUTCOME), "unknown")
 
-    def test_session_moves(self):
+    def test_migrating_session_gets_each_publication_once(self):
         """Under publications: its client gets each once, with the same epoch."""
         ann, bob = Guest(self.all.cores[self.second]), self.guest(self.leader)
         ann.send(kinds.HELLO, "", {"features": ["resume"]}, seq=0)

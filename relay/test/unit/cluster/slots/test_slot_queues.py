@@ -105,7 +105,7 @@ class ThreeNodes(SynchronousTestCase):
 class NodeTests(ThreeNodes):
     """Three nodes."""
 
-    def test_any_node(self):
+    def test_put_and_consume_work_on_any_node(self):
         """Put at one node, taken at another, led by a third; each client's answers have its own numbers."""
         ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
         self.consume(bob)
@@ -115,7 +115,7 @@ class NodeTests(ThreeNodes):
         self.assertEqual(self.ack(bob, 1).kind, kinds.ERROR)
         self.assertEqual(self.waiting(1), 1)
 
-    def test_leader_changes(self):
+    def test_lease_survives_leader_change(self):
         """Who holds a message holds it still: nobody else gets it, and its acknowledgement counts."""
         ann, bob, eve = self.guest(2, "ann"), self.guest(3, "bob"), self.guest(2, "eve")
         self.consume(bob, 2)
@@ -148,7 +148,7 @@ class NodeTests(ThreeNodes):
         self.assertEqual(bob.answer(acked).kind, kinds.REPLY)
         self.assertEqual(self.waiting(2), 0)
 
-    def test_leader_dies(self):
+    def test_requests_complete_once_after_leader_dies(self):
         """What was asked meanwhile is done once, by the next leader; an acknowledgement, too."""
         ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
         self.consume(bob, 1)
@@ -170,7 +170,7 @@ class NodeTests(ThreeNodes):
         self.assertEqual((stored.kind, stored.get(kinds.OFFSET), stored.get(kinds.REPEATED)), (kinds.REPLY, 2, None))
         self.assertEqual(self.got(bob), [(2, b"2", 1)])
 
-    def test_leads_again(self):
+    def test_reelected_leader_regains_consumers(self):
         """A node that did not lead for a moment, which others may not have seen, has its consumers again."""
         ann, bob = self.guest(2, "ann"), self.guest(3, "bob")
         self.consume(bob, 2)
@@ -184,7 +184,7 @@ class NodeTests(ThreeNodes):
         self.assertEqual(self.got(bob), [(2, b"2", 1)])
         self.assertEqual([self.ack(bob, each).kind for each in (1, 2)], [kinds.REPLY] * 2)
 
-    def test_nobody_leads(self):
+    def test_request_without_leader_fails_as_not_done(self):
         """After some time a client hears that nothing was done."""
         self.cluster.lead(0)
         ann = self.guest(2, "ann")
@@ -193,7 +193,7 @@ class NodeTests(ThreeNodes):
         refused = ann.answer(seq)
         self.assertEqual((refused.kind, refused.get(kinds.OUTCOME)), (kinds.ERROR, "not_done"))
 
-    def test_stops_while_nobody_leads(self):
+    def test_unconsume_works_without_leader(self):
         """Who wants no more messages gets none from the next leader, and hears so at once."""
         ann, bob = self.guest(1, "ann"), self.guest(3, "bob")
         self.consume(bob)
@@ -206,7 +206,7 @@ class NodeTests(ThreeNodes):
         self.cluster.run(2)
         self.assertEqual(self.got(bob), [])
 
-    def test_consumers_node_dies(self):
+    def test_dead_nodes_messages_are_redelivered(self):
         """What its sessions held goes to others."""
         ann, bob, eve = self.guest(1, "ann"), self.guest(3, "bob"), self.guest(2, "eve")
         self.consume(bob)

@@ -106,7 +106,7 @@ class SessionTests(Case):
         ann = self.connected(2, "ann", clean=False)
         self.assertEqual((ann.welcome[1:], self.payloads(ann)), ((1, 0), [b"1"]))
 
-    def test_at_once(self):
+    def test_session_is_found_before_it_is_adopted(self):
         """A client that is at another node before anybody has adopted its session finds all of it: subscriptions, what
         waits, and ids under way in both directions."""
         ann = self.connected(1, "ann", clean=False)
@@ -155,7 +155,7 @@ class SessionTests(Case):
         for name in names:
             self.assertEqual(self.payloads(self.connected(1, name, clean=False)), [b"1", b"2", b"3"])
 
-    def test_read_fails(self):
+    def test_failed_read_of_adopted_session_is_retried(self):
         """A node that cannot read what it has adopted reads it later: the session is not left without a node."""
         self.away()
         failing = self.patch(
@@ -179,7 +179,7 @@ class SessionTests(Case):
         self.all.kill(3)
         self.assertEqual(self.payloads(self.connected(1, "ann", clean=False)), bodies)
 
-    def test_all_restart(self):
+    def test_sessions_survive_restart_of_all_nodes(self):
         """They are there when all nodes have died."""
         self.away()
         self.said(self.bob, publish("t", b"1", 1, 1))
@@ -189,7 +189,7 @@ class SessionTests(Case):
             self.all.start(node)
         self.assertEqual(self.payloads(self.connected(2, "ann", clean=False)), [b"1"])
 
-    def test_clean_start(self):
+    def test_clean_start_ends_dead_nodes_session(self):
         """It ends the session that a dead node had."""
         self.away()
         self.all.kill(1)
@@ -198,7 +198,7 @@ class SessionTests(Case):
         self.assertEqual(self.holders("ann"), [])
         self.assertEqual(self.connected(2, "ann", clean=False).welcome[1], 0)
 
-    def test_cut_off(self):
+    def test_majority_adopts_isolated_nodes_session(self):
         """The majority takes it over. The other node's copy ends when it is back, and its client finds what came."""
         ann = self.connected(1, "ann", clean=False)
         self.said(ann, subscribe(1, "t", options=1))
@@ -212,7 +212,7 @@ class SessionTests(Case):
         self.assertIn(self.holders("ann"), ([2], [3]))
         self.assertEqual(self.payloads(self.connected(1, "ann", clean=False)), [b"1"])
 
-    def test_no_majority(self):
+    def test_stored_session_is_refused_without_majority(self):
         """A client whose session cannot be had is refused, not given a new one; one without a session gets in."""
         self.away(node=3)
         self.all.part(1)
@@ -228,7 +228,7 @@ class SessionTests(Case):
 class JoiningTests(Case):
     """What a node has stored by itself."""
 
-    def test_handed_over(self):
+    def test_local_session_moves_to_cluster(self):
         """It goes to the cluster, and leaves the node's own store."""
         disk = Disk()
         alone = MqttNode(disk)
@@ -239,7 +239,7 @@ class JoiningTests(Case):
         self.all.kill(1)
         self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
 
-    def test_unknown_version(self):
+    def test_first_session_waits_for_unknown_node_version(self):
         """The first session waits for a node that was not heard: an earlier version would lose its place in the log."""
         self.begin()
         self.all.kill(3)
@@ -263,7 +263,7 @@ class WillTests(Case):
         self.all.run(seconds)
         return [each.payload for each in self.bob.heard()]
 
-    def test_node_dies(self):
+    def test_will_is_published_once_when_node_dies(self):
         """It is published, once; not that of a client that had left."""
         self.connected(1, "ann", will=WILL)
         self.said(self.connected(1, "left", will=WILL), b"\xe0\x00")
@@ -273,14 +273,14 @@ class WillTests(Case):
         self.all.kill(3)
         self.assertEqual(self.told(), [])
 
-    def test_before_the_next_session(self):
+    def test_will_does_not_follow_next_session(self):
         """What a client says when it is back is not followed by its will."""
         self.connected(1, "ann", will=WILL)
         self.all.kill(1)
         self.said(self.connected(3, "ann", will=WILL), publish("status", b"here"))
         self.assertEqual(self.told(), [b"gone", b"here"])
 
-    def test_cut_off(self):
+    def test_majority_publishes_isolated_nodes_will(self):
         """The majority publishes it; the client is sent away when its node is back, so that it says again who it is."""
         ann = self.connected(1, "ann", will=WILL)
         self.all.part(1)

@@ -26,7 +26,7 @@ class SlotTests(SynchronousTestCase):
         self.cluster = SlotCluster(self.mktemp())
         self.addCleanup(self.cluster.close)
 
-    def test_one_history(self):
+    def test_all_nodes_share_one_history(self):
         """Publications of all nodes have offsets 1, 2, 3 …, and every node has and tells the same."""
         cluster = self.cluster
         batches = [cluster.begin(node, "c", b"%d a" % node, b"%d b" % node) for node in (1, 2, 3)]
@@ -42,7 +42,7 @@ class SlotTests(SynchronousTestCase):
             self.assertEqual(page.epoch, told[0].epoch)
             self.assertEqual(cluster.nodes[node].told["c"], wanted)
 
-    def test_caught_up_is_let_go(self):
+    def test_finished_catch_up_is_released(self):
         """Who has waited for the store, as each session that moves does, is not kept until the collector comes."""
         self.addCleanup(gc.enable)
         gc.disable()
@@ -58,13 +58,13 @@ class SlotTests(SynchronousTestCase):
         self.cluster.until(lambda: bool(errors) and kept() is None)
         self.assertEqual(errors, [None])
 
-    def test_groups(self):
+    def test_there_is_one_group_per_voter(self):
         """There are as many groups as voters, and channels of each."""
         slots = self.cluster.nodes[1].slots
         self.assertEqual([each.number for each in slots], [2, 3, 4])
         self.assertEqual({slots.of("r", f"c{n}").number for n in range(50)}, {2, 3, 4})
 
-    def test_slow_disk(self):
+    def test_slow_disk_leaves_backlog_in_log(self):
         """A node whose disk does not keep up leaves in its log what is over the limit, and goes on when it does."""
         self.cluster.close()
         cluster = self.cluster = SlotCluster(self.mktemp(), store=Store(waiting_bytes_max=400_000))
@@ -86,7 +86,7 @@ class SlotTests(SynchronousTestCase):
         page = cluster.until(lambda: len(cluster.nodes[slow].told["c"]) == 200 and cluster.read(slow, "c"))
         self.assertEqual([each[1] for each in frames_of(page)], frames)
 
-    def test_leader_dies(self):
+    def test_pending_writes_survive_leader_death(self):
         """What was under way when the leader died is stored once, in the order in which it came; nobody hears
         ``unknown``."""
         cluster = self.cluster
@@ -112,7 +112,7 @@ class SlotTests(SynchronousTestCase):
         for node in (a, b):
             self.assertEqual(cluster.nodes[node].told["c"], page)
 
-    def test_comes_back(self):
+    def test_returning_node_catches_up_without_duplicates(self):
         """A node that was away has what it missed, and tells nothing twice that its store has."""
         cluster = self.cluster
         away = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
@@ -125,7 +125,7 @@ class SlotTests(SynchronousTestCase):
         self.assertEqual(frames_of(cluster.read(away, "c")), [(1, b"1"), (2, b"2"), (3, b"3")])
         self.assertEqual(cluster.nodes[away].told["c"], [(3, b"3")])
 
-    def test_lagging_node(self):
+    def test_lagging_node_catches_up_before_replying(self):
         """Who has seen more than a node has is answered when that node has caught up."""
         cluster = self.cluster
         leader = cluster.leader("c")
@@ -162,7 +162,7 @@ class SlotTests(SynchronousTestCase):
         self.assertEqual(cluster.publish(alone, "c", b"3")[0].offset, 3)
         self.assertEqual(frames_of(cluster.read(alone, "c")), [(1, b"1"), (2, b"2"), (3, b"3")])
 
-    def test_keys(self):
+    def test_idempotency_keys_apply_on_every_node(self):
         """An idempotency key stands for one publication, on whatever node it is used again."""
         cluster = self.cluster
         (first,) = cluster.publish(1, "c", b"1", key="k", digest=5)
@@ -172,7 +172,7 @@ class SlotTests(SynchronousTestCase):
         self.assertIsInstance(other.error, Conflict)
         self.assertEqual(cluster.nodes[1].told["c"], [(1, b"1")])
 
-    def test_too_large(self):
+    def test_oversized_publication_is_rejected_alone(self):
         """A publication that the groups do not take is refused, with the setting; those beside it are stored."""
         batch = self.cluster.publish(1, "c", b"1", bytes(COMMAND_BYTES_MAX), b"2")
         self.assertEqual([each.offset for each in batch], [1, 0, 2])
@@ -191,7 +191,7 @@ class SlotTests(SynchronousTestCase):
         self.assertNotEqual(second.epoch, first.epoch)
         self.assertEqual({cluster.read(node, "c").epoch for node in (1, 2, 3)}, {second.epoch})
 
-    def test_idle_channel(self):
+    def test_idle_channel_is_deleted_on_all_nodes(self):
         """A channel that keeps nothing and was idle for long is forgotten by all nodes; one that is used is not."""
         cluster = self.cluster
         (first,) = cluster.publish(1, "c", b"1", expires_ms=NOW_MS + 1000)
@@ -227,7 +227,7 @@ class SlotTests(SynchronousTestCase):
         self.assertEqual(cluster.nodes[away].told["c"], [(8, b"more")])
 
 
-    def test_skipped(self):
+    def test_snapshot_is_reported_as_gap(self):
         """Of what came with the file of another a node tells its clients nothing; whoever has them hears so."""
         cluster = self.cluster
         away = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
@@ -267,7 +267,7 @@ class FullDiskTests(SynchronousTestCase):
             each.held, each.writer.full = full, "the disk is full" if full else ""
             each.later(0.0, each._work)
 
-    def test_store(self):
+    def test_full_store_rejects_writes_and_recovers(self):
         """What waits there ends, what comes is refused, the others lead; with room the node has all of it."""
         cluster = self.cluster
         full = cluster.leader("c")
@@ -290,7 +290,7 @@ class FullDiskTests(SynchronousTestCase):
         cluster.groups.run(1.5)
         self.assertEqual((cluster.publish(full, "c", b"4")[0].offset, len(pages)), (4, 1))
 
-    def test_not_given_back(self):
+    def test_leadership_is_not_returned_to_full_node(self):
         """The node that leads too much then finds another one than the full one, and it is quiet."""
         cluster = self.cluster
         self.store_full(3)
@@ -319,7 +319,7 @@ class FullDiskTests(SynchronousTestCase):
 class RoomTests(SynchronousTestCase):
     """The log of all groups."""
 
-    def test_idle_group(self):
+    def test_idle_group_does_not_pin_log(self):
         """One that has something, and gets nothing more, does not keep all that others write behind it."""
         cluster = SlotCluster(self.mktemp(), snapshot_log_bytes=200_000)
         self.addCleanup(cluster.close)
@@ -342,7 +342,7 @@ class RoomTests(SynchronousTestCase):
 class MemberTests(SynchronousTestCase):
     """The groups of slots have the members of the first one."""
 
-    def test_replaced(self):
+    def test_replacement_node_gets_histories_and_vote(self):
         """A node that joins the first group has the histories and a vote on them; one that is removed has neither."""
         cluster = SlotCluster(self.mktemp(), 4, founders=3)
         self.addCleanup(cluster.close)

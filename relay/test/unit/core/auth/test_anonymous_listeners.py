@@ -68,7 +68,7 @@ class ListenerTests(SynchronousTestCase):
         self.assertRaises(Unauthenticated, log_in, auth, listeners, "back", local=True)
         self.assertEqual(log_in(auth, listeners, "web").method, "anonymous")
 
-    def test_local_access(self):
+    def test_local_access_admits_only_local_clients(self):
         auth, listeners = Auth(jwt=TOKENS, allow_anonymous=True), (listener("tools", access="local"),)
         self.assertEqual(log_in(auth, listeners, "tools", local=True).method, "anonymous")
         self.assertRaises(Unauthenticated, log_in, auth, listeners, "tools")

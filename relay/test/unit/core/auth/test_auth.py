@@ -84,13 +84,13 @@ class AnonymousTests(AuthTestCase):
         self.assertTrue(identity.permissions.allows("publish", "room.1"))
         self.assertFalse(identity.permissions.allows_user("bind", "bob"))
 
-    def test_no_name(self):
+    def test_hello_without_name_gives_unbound_session(self):
         """A hello without a name gives a session that is unbound."""
         identity = self.authentication().identify(Hello(), self.peer)
         assert isinstance(identity, Identity)
         self.assertEqual(identity.user, "")
 
-    def test_only_while_alone(self):
+    def test_other_authenticators_disable_anonymous_by_default(self):
         """Who configures another way to come in has to name ``anonymous``, or to allow it."""
         token = Jwt(name="shop", algorithms=("HS256",), secret="s" * 32)
         for more, expected in (
@@ -107,14 +107,14 @@ class AnonymousTests(AuthTestCase):
         beside = AuthenticatorChain(Auth(), reactor, None, reactor, (), self.reactor.seconds, alone=False)
         self.assertEqual(beside.methods, ())
 
-    def test_not_public(self):
+    def test_remote_peer_needs_credentials_by_default(self):
         """A peer from elsewhere needs a proof, unless ``allow_anonymous`` is set."""
         error = self.assertRaises(Unauthenticated, self.authentication().identify, Hello(user="ann"), PUBLIC)
         self.assertIn("loopback", str(error))
         identity = self.authentication(Auth(allow_anonymous=True)).identify(Hello(user="ann"), PUBLIC)
         self.assertIsInstance(identity, Identity)
 
-    def test_proof_is_not_ignored(self):
+    def test_unverifiable_credential_is_not_anonymous(self):
         """A token or password that nobody can check does not make an anonymous session."""
         for hello in (Hello(token="x"), Hello(user="ann", password="x")):
             self.assertRaises(Unauthenticated, self.authentication().identify, hello, self.peer)
@@ -124,7 +124,7 @@ class AnonymousTests(AuthTestCase):
         config = Auth(anonymous=Anonymous(enabled=False))
         self.assertRaises(Unauthenticated, self.authentication(config).identify, Hello(), self.peer)
 
-    def test_names_not_believed(self):
+    def test_claimed_names_can_be_refused(self):
         """Where names are not believed, only sessions without one come in."""
         authentication = self.authentication(Auth(anonymous=Anonymous(names=False)))
         self.assertRaises(Unauthenticated, authentication.identify, Hello(user="ann"), self.peer)
@@ -138,7 +138,7 @@ class AnonymousTests(AuthTestCase):
             self.assertRaises(Unauthenticated, authentication.identify, Hello(user="root"), self.peer)
             self.assertIsInstance(authentication.identify(Hello(user="ann"), self.peer), Identity)
 
-    def test_bad_names(self):
+    def test_invalid_user_or_realm_is_refused(self):
         """A user or realm outside the grammar is refused."""
         for hello in [Hello(user="a\nb"), Hello(user="x" * 256), Hello(user="é" * 128), Hello(realm="a\x00")]:
             self.assertRaises(Unauthenticated, self.authentication().identify, hello, self.peer)
@@ -170,7 +170,7 @@ class StaticTests(AuthTestCase):
         self.reactor.run_threads()
         return result
 
-    def test_right_password(self):
+    def test_right_password_authenticates_user(self):
         """The right password gives the user, with what the configuration says of it."""
         identity = self.successResultOf(self.ask(Hello(user="ann", password="secret")))
         self.assertEqual((identity.user, identity.realm, identity.method), ("ann", "default", "static"))
@@ -178,7 +178,7 @@ class StaticTests(AuthTestCase):
         self.assertTrue(identity.permissions.allows("publish", "ann.x"))
         self.assertFalse(identity.permissions.allows("publish", "bob.x"))
 
-    def test_wrong_password(self):
+    def test_wrong_password_and_unknown_user_look_alike(self):
         """A wrong password and an unknown user get the same answer, after the same amount of work."""
         texts: set[str] = set()
         works: list[PasswordHash] = []
@@ -198,7 +198,7 @@ class StaticTests(AuthTestCase):
             self.assertEqual(works[-1], works[-2])
         self.assertEqual({each.n for each in works}, {16, 32})
 
-    def test_password_wanted(self):
+    def test_known_user_needs_password_or_token(self):
         """A known user without password is refused for good; one with a token is left to who knows tokens."""
         authentication = self.authentication(Auth(static=self.users))
         error = self.assertRaises(Unauthenticated, authentication.identify, Hello(user="ann"), self.peer)
@@ -219,7 +219,7 @@ class StaticTests(AuthTestCase):
         ]:
             self.failureResultOf(self.ask(hello), Unauthenticated)
 
-    def test_long_password(self):
+    def test_huge_password_is_refused_without_hashing(self):
         """A password of megabytes is refused without hashing it."""
         authentication = self.authentication(Auth(static=self.users))
         hello = Hello(user="ann", password="x" * 1_000_000)
@@ -246,7 +246,7 @@ class StaticTests(AuthTestCase):
             self.failureResultOf(each, Unauthenticated)
         self.assertEqual(authentication.pending, 0)
 
-    def test_bad_configuration(self):
+    def test_invalid_users_abort_startup(self):
         """A user twice, a bad hash, pattern or name, or a secret that was not read stops the start."""
         good = self.users[0]
         for users in [
@@ -272,7 +272,7 @@ def counting(calls: list[PasswordHash], function: Any) -> Any:
 class OrderTests(AuthTestCase):
     """Who is asked, and what the answers mean."""
 
-    def test_plugins_first(self):
+    def test_plugins_run_before_configured_authenticators(self):
         """Plugins are asked before the configured ones; the first identity counts."""
         plugin = Scripted("plugin", fakes_app.identity("from the plugin"))
         identity = self.authentication(None, object(), plugin).identify(Hello(user="ann"), self.peer)
@@ -294,14 +294,14 @@ class OrderTests(AuthTestCase):
         error = self.assertRaises(Unauthenticated, authentication.identify, Hello(), self.peer)
         self.assertEqual(str(error), "first")
 
-    def test_refused_for_good(self):
+    def test_final_rejection_skips_other_authenticators(self):
         """Another error ends it; nobody else is asked."""
         for error in (Unauthenticated("no"), Expired("late"), AuthUnavailable(), Denied("x")):
             plugins = Scripted("a", error), Scripted("b", fakes_app.identity())
             self.assertRaises(type(error), self.authentication(None, *plugins).identify, Hello(), self.peer)
             self.assertEqual(plugins[1].asked, [])
 
-    def test_mistake_in_a_plugin(self):
+    def test_plugin_exception_admits_nobody(self):
         """An exception that is no ``RelayError`` lets nobody in: it cannot be told now; it is logged and counted."""
         authentication = self.authentication(None, Scripted("a", KeyError("secret")))
         for _ in range(3):
@@ -322,7 +322,7 @@ class OrderTests(AuthTestCase):
         gates[2].callback(fakes_app.identity("bob"))
         self.assertEqual(self.successResultOf(waiting).user, "bob")
 
-    def test_later_errors(self):
+    def test_async_errors_match_immediate_ones(self):
         """Errors that come later mean the same as those that come at once."""
         for error, expected in [(Expired("x"), Expired), (KeyError("x"), AuthUnavailable)]:
             gate: Deferred[Any] = Deferred()
@@ -375,7 +375,7 @@ class OrderTests(AuthTestCase):
 class RefreshTests(AuthTestCase):
     """A new token for a session."""
 
-    def test_same_user(self):
+    def test_refresh_for_same_user_is_accepted(self):
         """A proof of the same user and realm is taken."""
         before = fakes_app.identity("ann", "tenant")
         plugin = Scripted("a", fakes_app.identity("ann"))
@@ -384,7 +384,7 @@ class RefreshTests(AuthTestCase):
         self.assertEqual((found.user, found.realm), ("ann", "tenant"))
         self.assertEqual((plugin.asked[0].token, plugin.asked[0].realm), ("new", "tenant"))
 
-    def test_other_user(self):
+    def test_refresh_for_other_user_is_rejected(self):
         """One of another user or realm is not, at once or later."""
         for other in (fakes_app.identity("bob", "tenant"), fakes_app.identity("ann", "other")):
             before = fakes_app.identity("ann", "tenant")
@@ -396,7 +396,7 @@ class RefreshTests(AuthTestCase):
             gate.callback(other)
             self.failureResultOf(waiting, Unauthenticated)
 
-    def test_never_anonymous(self):
+    def test_refresh_never_becomes_anonymous(self):
         """A token that nobody knows, or none, does not become an anonymous session."""
         before = fakes_app.identity("", "default")
         for token in ("junk", ""):

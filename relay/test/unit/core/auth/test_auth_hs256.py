@@ -94,14 +94,14 @@ class HS256Tests(TokenTestCase):
     @settings(max_examples=400, deadline=None)
     @given(st.lists(damaged(), min_size=1, max_size=4))
     @example([sign({"sub": "ann"}), sign({"sub": "ann"}, key=OTHER), sign({"sub": "bob"})])
-    def test_as_its_plain_twin(self, given: list[str]) -> None:
+    def test_verdicts_match_pyjwt(self, given: list[str]) -> None:
         """Whatever comes, and whatever came before it: what PyJWT alone decides."""
         short = self.outcomes(self.authenticator(), given)
         with mock.patch.multiple(hs256, header_of=lambda token: None, payload_of=lambda token, secret: None):
             plain = self.outcomes(self.authenticator(), given)
         self.assertEqual(short, plain)
 
-    def test_each_form_as_its_plain_twin(self) -> None:
+    def test_every_token_form_matches_pyjwt(self) -> None:
         """The same for each way to write the three parts, with the right secret and a wrong one."""
         header, payload = b'{"alg":"HS256"}', b'{"sub":"ann"}'
         given = [
@@ -114,7 +114,7 @@ class HS256Tests(TokenTestCase):
         with mock.patch.multiple(hs256, header_of=lambda token: None, payload_of=lambda token, secret: None):
             self.assertEqual(short, self.outcomes(self.authenticator(), given))
 
-    def test_usual_tokens_take_it(self) -> None:
+    def test_usual_tokens_take_fast_path(self) -> None:
         """A token as PyJWT writes it is verified without PyJWT; one that another secret signed is not."""
         token = sign({"sub": "ann"})
         self.assertEqual(hs256.payload_of(token, SECRET.encode()), b'{"sub":"ann"}')

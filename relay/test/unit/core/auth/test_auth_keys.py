@@ -34,12 +34,12 @@ from relay.wire.handshake import Hello
 class KeySetTests(SynchronousTestCase):
     """JSON Web Key Sets."""
 
-    def test_usable_keys(self):
+    def test_signature_keys_are_loaded(self):
         """Keys for signatures are taken, each with the algorithm that follows from it."""
         found = parse_set(key_set(jwk("RS256", "a"), jwk("ES256", "b", use="sig", alg="ES256"), jwk("EdDSA")))
         self.assertEqual([(key.algorithm, key.kid) for key in found], [("RS256", "a"), ("ES256", "b"), ("EdDSA", "")])
 
-    def test_others_are_left_out(self):
+    def test_unusable_keys_are_skipped(self):
         """Secrets, private keys, keys for encryption or another algorithm, and damaged ones are not used."""
         secret = {"kty": "oct", "k": base64.urlsafe_b64encode(SECRET.encode()).decode()}
         weak = json.loads(jwt.algorithms.RSAAlgorithm.to_jwk(rsa.generate_private_key(65537, 1024).public_key()))
@@ -68,7 +68,7 @@ class KeySetTests(SynchronousTestCase):
             self.assertEqual(len(parse_set(key_set(bad, jwk("EdDSA")))), 1)
         self.assertIsNone(algorithm_of(object()))
 
-    def test_no_set(self):
+    def test_invalid_or_huge_key_set_is_handled(self):
         """What is no key set is ``ValueError``; of a huge one a bounded number of keys is looked at."""
         for data in (b"", b"[]", b"{}", b'{"keys": {}}', b'{"keys": [5]}', b"\xff", b"[" * 100_000):
             self.assertRaises(ValueError, parse_set, data)
@@ -95,7 +95,7 @@ class RemoteKeysTests(TokenTestCase):
         self.agent.answer(200, key_set(*(jwk("EdDSA", kid) for kid in kids)))
         self.successResultOf(found)
 
-    def test_single_flight(self):
+    def test_concurrent_tokens_share_one_request(self):
         """Many tokens wait for one request; its keys are used at once from then on."""
         waiting = [self.find() for _ in range(50)]
         self.assertEqual(len(self.agent.asked), 1)
@@ -108,7 +108,7 @@ class RemoteKeysTests(TokenTestCase):
         self.assertEqual(self.kids(self.find()), ["a"])
         self.assertEqual(self.keys.fetches, 1)
 
-    def test_retry_after(self):
+    def test_retry_after_is_honoured(self):
         """A server that asks to be left alone is; the keys that are known go on being used."""
         self.fetched("a")
         self.clock.advance(301)
@@ -134,7 +134,7 @@ class RemoteKeysTests(TokenTestCase):
         self.assertEqual(self.successResultOf(found), [])
         self.assertEqual(self.kids(self.find("b")), ["b"])
 
-    def test_stale_if_error(self):
+    def test_stale_keys_are_used_after_failed_request(self):
         """When the request fails, the last set is used; it is not asked again for a while; not for ever either."""
         self.fetched("a")
         self.clock.advance(301)
@@ -162,12 +162,12 @@ class RemoteKeysTests(TokenTestCase):
         self.agent.answer(200, key_set(jwk("EdDSA", "b")))
         self.assertEqual(self.kids(self.successResultOf(found)), ["b"])
 
-    def test_many_keys(self):
+    def test_non_signature_keys_do_not_count_to_limit(self):
         """Keys that are not for signatures do not count among those that a set may have."""
         others = [jwk("RS256", f"{number}", use="enc") for number in range(KEYS_MAX)]
         self.assertEqual(self.kids(parse_set(key_set(*others, jwk("EdDSA", "a")))), ["a"])
 
-    def test_rfc_9864(self):
+    def test_ed25519_is_accepted_for_eddsa(self):
         """``Ed25519`` is the name that stands for what ``EdDSA`` meant, in tokens, keys and the configuration."""
         token = PyJWS(["Ed25519"])
         token.register_algorithm("Ed25519", OKPAlgorithm())
@@ -181,7 +181,7 @@ class RemoteKeysTests(TokenTestCase):
         authenticator = self.authenticator(algorithms=("RS256",), jwks_url=URL)
         self.assertRaises(Declined, authenticator.authenticate, Hello(token=text), self.peer)
 
-    def test_first_request_fails(self):
+    def test_failed_first_request_leaves_login_undecided(self):
         """Without any set nothing can be decided; the next request comes after ``REFETCH_S_MIN``."""
         found = self.find()
         self.agent.answer(200, b"junk")
@@ -191,7 +191,7 @@ class RemoteKeysTests(TokenTestCase):
         self.fetched("a")
         self.assertEqual((self.keys.fetches, self.keys.failures), (2, 1))
 
-    def test_unknown_key_id(self):
+    def test_unknown_key_id_triggers_limited_refetch(self):
         """An unknown key id asks again, but not within ``REFETCH_S_MIN`` of the last request."""
         self.fetched("a")
         self.assertEqual(self.find("b"), [])

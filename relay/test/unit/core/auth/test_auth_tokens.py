@@ -30,7 +30,7 @@ from relay.wire.handshake import Hello
 class ClaimsTests(TokenTestCase):
     """From claims to an identity."""
 
-    def test_all_claims(self):
+    def test_identity_comes_from_claims(self):
         """User, realm, device, permissions, subscriptions, expiry and token id come from the claims."""
         identity = self.identify(
             sign(
@@ -60,7 +60,7 @@ class ClaimsTests(TokenTestCase):
         self.assertTrue(identity.permissions.allows("call", "a"))
         self.assertFalse(identity.permissions.allows("publish", "a"))
 
-    def test_other_claims(self):
+    def test_claim_names_are_configurable(self):
         """The names of the claims are configured."""
         token = sign({"uid": "ann", "org": "o", "may": {"call": ["x"]}, "chans": ["c"], "permissions": ["read:x"]})
         identity = self.identify(
@@ -99,7 +99,7 @@ class ClaimsTests(TokenTestCase):
             token = jwt.api_jws.PyJWS().encode(payload, SECRET, "HS256")
             self.assertIn("JSON object", self.refused(token, token_bytes_max=1_000_000))
 
-    def test_other_user(self):
+    def test_hello_for_other_user_is_refused(self):
         """A hello that names another user than the token is refused."""
         authenticator = self.authenticator()
         hello = Hello(user="bob", token=sign({"sub": "ann"}))
@@ -107,7 +107,7 @@ class ClaimsTests(TokenTestCase):
         hello = Hello(user="ann", token=sign({"sub": "ann"}))
         self.assertIsInstance(authenticator.authenticate(hello, self.peer), Identity)
 
-    def test_no_token(self):
+    def test_hello_without_token_is_declined(self):
         """A hello without token is somebody else's."""
         self.assertIsNone(self.authenticator().authenticate(Hello(user="ann", password="x"), self.peer))
         verifyObject(IAuthenticator, self.authenticator())
@@ -116,7 +116,7 @@ class ClaimsTests(TokenTestCase):
 class TimesTests(TokenTestCase):
     """exp, nbf, aud and iss."""
 
-    def test_expire_at(self):
+    def test_expire_at_claim_sets_connection_end(self):
         """For clients of Centrifuge a claim says when the connection ends, where that is not the end of the token."""
         claims = {"sub": "ann", "exp": NOW + 60, "expire_at": NOW + 3600}
         self.assertEqual(self.identify(sign(claims)).expires_at, NOW + 65)
@@ -137,7 +137,7 @@ class TimesTests(TokenTestCase):
         self.clock.advance(0.5)
         self.assertIn("expired", self.refused(token, Expired))
 
-    def test_not_yet(self):
+    def test_token_is_valid_from_nbf_minus_leeway(self):
         """A token is good from ``nbf`` less ``leeway_s`` on."""
         token = sign({"sub": "ann", "nbf": NOW + 10})
         self.assertIn("not valid yet", self.refused(token))
@@ -160,7 +160,7 @@ class TimesTests(TokenTestCase):
             self.assertIn("exp", self.refused(sign_raw({"sub": "ann", "exp": never})))
         self.assertEqual(self.identify(sign({"sub": "ann", "exp": 253_402_300_799})).expires_at, 253_402_300_804)
 
-    def test_largest_age(self):
+    def test_token_age_is_limited(self):
         """With ``age_s_max`` a token ends so long after it was issued, whatever it says itself."""
         for claims, expires_at in (
             ({"iat": NOW - 10}, NOW + 95),
@@ -173,7 +173,7 @@ class TimesTests(TokenTestCase):
         self.assertIn("iat", self.refused(sign({"sub": "ann", "exp": NOW + 10}), age_s_max=100.0))
         self.assertIn("future", self.refused(sign({"sub": "ann", "iat": NOW + 10}), age_s_max=100.0))
 
-    def test_no_audience(self):
+    def test_rejected_audience_is_logged_once(self):
         """A refused audience is in the log once, with the setting that accepts it."""
         authenticator = self.authenticator(name="shop")
         with capturedLogs() as events:
@@ -204,7 +204,7 @@ class TimesTests(TokenTestCase):
 class SignatureTests(TokenTestCase):
     """Who may sign, and how."""
 
-    def test_all_algorithms(self):
+    def test_all_algorithms_verify(self):
         """The four algorithms verify with their keys, from a file or as a secret."""
         self.assertEqual(self.identify(sign({"sub": "ann"})).user, "ann")
         for kind in ("RS256", "ES256", "EdDSA"):
@@ -212,7 +212,7 @@ class SignatureTests(TokenTestCase):
             token = sign({"sub": "ann"}, kind)
             self.assertEqual(self.identify(token, algorithms=(kind,), public_key_file=file).user, "ann")
 
-    def test_wrong_key(self):
+    def test_token_signed_by_other_key_is_declined(self):
         """A token that another key signed is left to the next authenticator, and ends nowhere."""
         self.assertIn("signature", self.declined(sign({"sub": "ann"}, key="x" * 32)))
         file = self.key_file(pem(ec.generate_private_key(ec.SECP256R1())))
@@ -238,7 +238,7 @@ class SignatureTests(TokenTestCase):
             text = self.declined(f"{signed}.{signature}", algorithms=("RS256",), public_key_file=file)
             self.assertIn("algorithm", text)
 
-    def test_algorithm_not_configured(self):
+    def test_unconfigured_algorithm_is_rejected(self):
         """A right signature by an algorithm that is not configured is not accepted."""
         token = jwt.encode({"sub": "ann"}, SECRET * 2, "HS512")
         self.assertIn("algorithm", self.declined(token, secret=SECRET * 2))
@@ -253,13 +253,13 @@ class SignatureTests(TokenTestCase):
         self.identify(sign({"sub": "ann"}, "ES256"), **config)
         self.assertIn("key", self.declined(sign({"sub": "ann"}, "RS256"), **config))
 
-    def test_critical_extensions(self):
+    def test_critical_extensions_are_rejected(self):
         """A token with extensions that must be understood, or a detached payload, is refused."""
         headers: dict[str, Any]
         for headers in ({"crit": ["exp"]}, {"crit": ["b64"], "b64": False}, {"b64": False}, {"crit": []}):
             self.declined(forge({"alg": "HS256", **headers}, {"sub": "ann"}, b"x" * 32))
 
-    def test_embedded_keys(self):
+    def test_embedded_keys_are_ignored(self):
         """A key or an address of keys in the token's own header is not looked at."""
         mine = ed25519.Ed25519PrivateKey.generate()
         own = json.loads(jwt.algorithms.OKPAlgorithm.to_jwk(mine.public_key()))
@@ -274,14 +274,14 @@ class SignatureTests(TokenTestCase):
         self.assertIn("more than 8192", self.declined(token))
         self.identify(token, token_bytes_max=20_000)
 
-    def test_not_a_token(self):
+    def test_text_that_is_not_a_jwt_is_declined(self):
         """Text of another form is left to the next authenticator."""
         for text in ("x", "a.b", "a.b.c", "...", "a.b.c.d", "e30.e30.", "é.é.é", "\ud800.\ud800.\ud800", forge({}, {})):
             self.declined(text)
 
     @settings(max_examples=300, deadline=None)
     @given(st.data())
-    def test_changed_tokens(self, data: st.DataObject):
+    def test_tampered_tokens_are_rejected(self, data: st.DataObject):
         """A token with any change is refused with a ``RelayError``, never accepted as somebody else's."""
         token = sign({"sub": "ann", "exp": NOW + 60})
         position = data.draw(st.integers(0, len(token) - 1))

@@ -24,7 +24,7 @@ class PasswordTests(SynchronousTestCase):
         self.assertTrue(PasswordHash(1024, 8, 16, b"NaCl", RFC_7914).verify("password"))
         self.assertFalse(PasswordHash(1024, 8, 16, b"NaCl", RFC_7914).verify("passwore"))
 
-    def test_default_cost(self):
+    def test_default_cost_hash_verifies_only_its_password(self):
         """A hash of the default cost verifies its password and no other."""
         stored = parse(hash_password("correct horse", SALT).line())
         self.assertTrue(stored.verify("correct horse"))
@@ -52,7 +52,7 @@ class PasswordTests(SynchronousTestCase):
         self.assertNotIn(str(made.digest), repr(made))
         self.assertNotIn(str(made.salt), repr(made))
 
-    def test_bad_lines(self):
+    def test_malformed_hashes_are_rejected(self):
         """A line of another form, or of a cost over the bounds, is refused with a sentence that does not show it."""
         good = hash_password("secret", SALT, 16, 1, 1).line()
         for line in [
@@ -75,7 +75,7 @@ class PasswordTests(SynchronousTestCase):
         except ValueError as error:
             self.assertTrue(str(error))
 
-    def test_bad_passwords(self):
+    def test_invalid_password_or_salt_is_rejected(self):
         """An empty password, a very long one and a short salt are refused when a hash is made."""
         for password, salt in [("", SALT), ("x" * (PASSWORD_BYTES_MAX + 1), SALT), ("x", b"short")]:
             with self.assertRaises(ValueError):

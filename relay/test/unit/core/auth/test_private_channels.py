@@ -116,7 +116,7 @@ class RelayProtocolTests(TokenCase):
 
 
 class OtherProtocolTests(TokenCase):
-    def test_mqtt(self):
+    def test_mqtt_accepts_token_only_for_subscribing(self):
         mqtt = MqttNode(core=self.core)
         self.assertNotEqual(mqtt.client(user="eve", password=CHAT.encode()).heard()[0][2], 0)
         client = mqtt.connected(level=V5, user="eve", password=LOGIN.encode())
@@ -126,7 +126,7 @@ class OtherProtocolTests(TokenCase):
         self.publish()
         self.assertEqual(len(client.heard()), 1)
 
-    def test_wamp(self):
+    def test_wamp_accepts_subscription_token(self):
         self.node.reload(allow_anonymous=True, anonymous=Anonymous(permissions=Permit()))
         client = WampNode(self.core).client()
         (session,) = self.core.hub.sessions.values()
@@ -151,7 +151,7 @@ class OtherProtocolTests(TokenCase):
             self.assertEqual(session.subscriptions, {})
             self.assertEqual([details["subscription"] for _, _, details in client.heard()], ids)
 
-    def test_events(self):
+    def test_events_accept_token_only_for_subscribing(self):
         events = self.adopt(EventsNode())
         self.assertEqual(events.ask("?channel=chat.1", Authorization=f"Bearer {CHAT}").answer().status, 401)
         listener = events.ask(f"?channel=chat.1&subscription_token={CHAT}", Authorization=f"Bearer {LOGIN}")

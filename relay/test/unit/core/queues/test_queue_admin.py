@@ -141,7 +141,7 @@ class Commands(SynchronousTestCase):
             self.assertEqual(self.core.command(self.ann, op, "nothing"), answer)
         self.assertEqual(self.core.queues.registry.queues, {})
 
-    def test_without_store(self):
+    def test_node_without_store_rejects_commands(self):
         """A node that keeps no queues says so."""
         self.core.queues.registry._store = None
         for kind, more in (
@@ -186,7 +186,7 @@ class Targets(SynchronousTestCase):
         answer = core.put(ann, idempotency_key="k", body=b"y")
         self.assertEqual((answer.get(kinds.OFFSET), answer.get(kinds.REPEATED)), (3, None))
 
-    def test_by_rule(self):
+    def test_rule_can_route_push_to_inbox(self):
         """The name's rule may ask for the inbox: always, or when no session is connected; a level counts before it."""
         rules = (PushRule(pattern="mail.**", inbox="always"), PushRule(pattern="call.*", inbox="away"))
         core = QueueCore(config=Config(pushes=rules))
@@ -227,7 +227,7 @@ class Targets(SynchronousTestCase):
             core.turn()
             self.assertEqual(bob.answer(seq).get(kinds.ERROR_CODE), code, (kind, name, more))
 
-    def test_realms_are_apart(self):
+    def test_queues_are_separate_per_realm(self):
         """The same name in another realm is another queue."""
         core = QueueCore()
         ann, eve = core.guest("ann"), core.guest("eve", realm="other")
@@ -243,7 +243,7 @@ class Targets(SynchronousTestCase):
         ):  # fmt: skip
             self.assertEqual(rule_of(rules, name).pattern, pattern, name)
 
-    def test_new_rules(self):
+    def test_reloaded_rules_apply_to_existing_queues(self):
         """Rules read again count for queues that are there."""
         core = QueueCore(QueueRule(pattern="jobs", messages_max=1))
         ann = core.guest("ann")
@@ -253,6 +253,6 @@ class Targets(SynchronousTestCase):
         core.queues.registry.reconfigure()
         self.assertEqual(core.put(ann).kind, kinds.REPLY)
 
-    def test_default_permissions(self):
+    def test_everything_is_allowed_by_default(self):
         """Everything is allowed by default, as elsewhere."""
         self.assertTrue(permissions_for(EVERYTHING, "ann").allows("consume", "jobs"))

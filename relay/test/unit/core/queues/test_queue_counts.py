@@ -22,7 +22,7 @@ class CountTests(SynchronousTestCase):
         found = re.findall(r"^relay_queue_(\w+)\{(.*)\} (.*)$", text, re.MULTILINE)
         return {f"{name} {labels}": float(value) for name, labels, value in found}
 
-    def test_by_queue(self) -> None:
+    def test_metrics_are_reported_per_queue(self) -> None:
         """What came, was done, failed and waits; a queue that is empty again keeps its line."""
         core = QueueCore(QueueRule(pattern="jobs", deliveries_max=1))
         ann = core.guest("ann")

@@ -65,7 +65,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.assertEqual(self.answers(self.bob, seq), [kinds.REPLY])
         self.assertEqual((self.got(self.bob), self.stored()), ([], []))
 
-    def test_held_behind_the_window(self):
+    def test_lease_beyond_read_window_survives(self):
         """It is far behind what the new leader reads by itself; renewals and refusals count too."""
         eve = self.guest(1, "eve")
         self.consume(eve, 20)
@@ -78,7 +78,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.assertEqual(self.answers(self.bob, *seqs), [kinds.REPLY] * 2)
         self.assertEqual((self.bob.answer(renewed).body, self.stored()[-2:]), (b"", [21, 23]))
 
-    def test_read_fails(self):
+    def test_ack_waits_until_store_is_readable(self):
         """The acknowledgement waits until the store can be read."""
         self.hold()
         self.cluster.kill(1)
@@ -90,7 +90,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.run(1.0)
         self.assertEqual((self.answers(self.bob, seq), self.stored()), ([kinds.REPLY], []))
 
-    def test_two_changes(self):
+    def test_lease_survives_two_leader_changes(self):
         """The second leader hands over while it reads what is held."""
         self.hold()
         self.cluster.delay_reads(lambda: 0.1)
@@ -101,7 +101,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.lead(3)
         self.assertEqual((self.answers(self.bob, seq), self.stored()), ([kinds.REPLY], []))
 
-    def test_late_delivery(self):
+    def test_old_leaders_late_delivery_is_not_duplicated(self):
         """What comes from the leader before, behind the consume at the next, is delivered by that one, once."""
         self.consume(self.bob)
         self.cluster.slow[1] = []
@@ -127,7 +127,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.run(0.2)
         self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
 
-    def test_silent_leader(self):
+    def test_requests_do_not_wait_for_silent_leader(self):
         """Acknowledgements and puts do not wait for a node that has fallen silent, when another one leads."""
         self.hold()
         self.cluster.slow[1] = []
@@ -138,7 +138,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.assertEqual(self.answers(self.bob, seq), [kinds.REPLY])
         self.assertEqual((self.ann.answer(put).get(kinds.OFFSET), self.stored()), (2, [2]))
 
-    def test_late_claim(self):
+    def test_both_acks_count_after_late_claim(self):
         """Bob's node is too late, and eve has got the message: both acknowledgements count, in any order."""
         eve = self.guest(2, "eve")
         self.hold(2)
@@ -154,7 +154,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.assertEqual([self.ack(*each).kind for each in turns], [kinds.REPLY] * 4)
         self.assertEqual((self.stored(), self.ack(self.bob, 1).kind), ([], kinds.ERROR))
 
-    def test_stalled_leader(self):
+    def test_stall_does_not_shorten_claim_period(self):
         """Time in which the new leader did not run is no time for claims."""
         eve = self.guest(2, "eve")
         self.hold()
@@ -179,7 +179,7 @@ class Failover(test_slot_queues.ThreeNodes):
         settles.pop()()
         self.assertEqual((self.answers(self.bob, seq), settles), ([kinds.REPLY], []))
 
-    def test_refused_and_delivered_again(self):
+    def test_redelivery_before_nack_reply_is_held(self):
         """The second delivery came before the answer to the refusal: it is held all the same."""
         self.hold()
         self.bob.send(kinds.NACK, "jobs", offset=1)
@@ -189,7 +189,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.run(0.1)
         self.assertEqual((self.ack(self.bob, 1).kind, self.stored()), (kinds.REPLY, []))
 
-    def test_stopped_consumer(self):
+    def test_stopped_consumer_settles_at_new_leader(self):
         """It settles what it holds at the next leader, gets nothing new, and is forgotten then."""
         self.hold()
         self.bob.send(kinds.UNCONSUME, "jobs")
@@ -225,7 +225,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.run()
         self.assertEqual(self.got(self.bob), [(1, b"1", 1)])
 
-    def test_order_of_puts(self):
+    def test_retried_puts_keep_their_order(self):
         """Those that were lost with the leader are stored before later ones."""
         self.consume(self.bob)
         self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
@@ -311,7 +311,7 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.run(OVER_S)
         self.assertEqual(len(self.got(self.bob)), 2)
 
-    def test_nobody_takes_an_acknowledgement(self):
+    def test_ack_without_leader_times_out(self):
         """It fails in time, as other requests do; the consumer goes on when somebody leads."""
         self.hold()
         self.cluster.kill(1)
@@ -323,14 +323,14 @@ class Failover(test_slot_queues.ThreeNodes):
         self.cluster.run(OVER_S)
         self.assertEqual([number for number, _, _ in self.got(self.bob)], [1])
 
-    def test_never_answered(self):
+    def test_unanswered_request_times_out(self):
         """A leader that stays, and says nothing, keeps no client waiting for ever."""
         self.cluster.mute.add(1)
         seq = self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")
         self.cluster.run(ANSWER_S + 1.5)
         self.assertEqual(self.ann.answer(seq).get(kinds.OUTCOME), "unknown")
 
-    def test_bytes_that_wait(self):
+    def test_forwarded_puts_count_against_pending_bytes(self):
         """Puts for another node count against ``pending_bytes_max`` until they are answered."""
         hub = self.cluster.nodes[2].core.hub
         limits = structs.replace(hub.config.queue_limits, pending_bytes_max=2500)
@@ -339,7 +339,7 @@ class Failover(test_slot_queues.ThreeNodes):
             answers = self.put(self.ann, *[bytes(1000)] * 3)
             self.assertEqual([each.kind for each in answers], [kinds.REPLY, kinds.REPLY, kinds.ERROR])
 
-    def test_answer_for_an_earlier_life(self):
+    def test_reply_to_earlier_incarnation_is_ignored(self):
         """It does not acknowledge a put of the node's next life."""
         self.cluster.slow[1] = []
         self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")

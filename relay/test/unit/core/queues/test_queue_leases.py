@@ -45,7 +45,7 @@ class Renewing(SynchronousTestCase):
         self.core.pass_time(11.2)
         self.assertEqual([n for n, _ in self.core.deliveries(self.worker)], [2])
 
-    def test_renewed_too_late(self):
+    def test_late_renewal_is_reported(self):
         """What somebody else has, or nobody any more, is told apart when an answer is wanted; nothing is said else."""
         self.begin(backoff_s_min=0)
         other = self.core.worker()

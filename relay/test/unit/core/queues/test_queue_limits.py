@@ -22,7 +22,7 @@ JOBS = QueueRule(pattern="jobs", lease_s=10, deliveries_max=3, backoff_s_min=1, 
 class Local(SynchronousTestCase):
     """Parts of the node as consumers."""
 
-    def test_a_part_of_the_node(self):
+    def test_node_service_uses_queues_without_session(self):
         """It puts, takes, acknowledges and refuses without a session, also from reserved queues."""
         here = QueueCore()
         taken: list[Delivery] = []
@@ -50,7 +50,7 @@ class Local(SynchronousTestCase):
             self.assertEqual(eve.answer(eve.send(kind, "$work", {"op": "info"})).kind, kinds.ERROR)
         self.assertEqual(here.put(eve, "$work").get(kinds.ERROR_CODE), errors.Denied.code)
 
-    def test_a_part_that_fails(self):
+    def test_failing_local_consumer_gets_redelivery(self):
         """What it raises is logged; the message comes again."""
         here = QueueCore(JOBS)
         calls = []
@@ -88,7 +88,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual((answer.get(kinds.ERROR_CODE), answer.get(kinds.TEMPORARY)), (errors.LimitExceeded.code, True))
         self.assertEqual(self.error(ann, kinds.CONSUME, "c"), errors.LimitExceeded.code)
 
-    def test_inbox_bytes(self):
+    def test_inbox_bytes_are_limited_per_user(self):
         """``store.user_bytes_max``: of one user's inbox; other users' and named queues are not counted."""
         here = QueueCore(JOBS, config=Config(store=Store(user_bytes_max=1500)))
         stored: list[QueuePut] = []
@@ -108,7 +108,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual(self.error(bob, kinds.CONSUME, "a"), errors.LimitExceeded.code)
         self.assertNotIn(("default", "c"), here.queues.registry.queues)
 
-    def test_credits_and_lease(self):
+    def test_credits_and_lease_are_capped(self):
         """Wishes over ``credits_max`` and ``lease_s_max`` are cut to them, and the answer says so."""
         here = self.limited(credits_max=4)
         ann = here.guest("ann")
@@ -142,7 +142,7 @@ class Limits(SynchronousTestCase):
         here.later.advance()
         self.assertEqual([n for n, _ in here.deliveries(worker)], [3])
 
-    def test_messages_and_bytes(self):
+    def test_queue_messages_and_bytes_are_limited(self):
         """``messages_max`` and ``bytes_max`` of a queue; what has expired in the store makes room again."""
         for rule in (QueueRule(pattern="jobs", messages_max=3), QueueRule(pattern="jobs", bytes_max=3 * 180)):
             here = self.limited(rule)
@@ -167,7 +167,7 @@ class Limits(SynchronousTestCase):
         here.pass_time(3.2)
         self.assertEqual([n for n, _ in here.deliveries(worker)], [3])
 
-    def test_window_bytes(self):
+    def test_window_bytes_limit_reads(self):
         """``window_bytes``: large messages are read a few at a time."""
         here = self.limited(QueueRule(pattern="jobs", window=64, window_bytes=1000))
         ann = here.guest("ann")
@@ -180,7 +180,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual(len(here.deliveries(worker)), 1)
         self.assertLessEqual(window.counts[0], 64)
 
-    def test_held_bytes(self):
+    def test_held_bytes_limit_deliveries(self):
         """``held_bytes_max``: who holds that much gets no more, whatever the credit; what is settled makes room."""
         here = self.limited(msgspec.structs.replace(JOBS, held_bytes_max=1000))
         ann, worker = here.guest("ann"), here.worker(credits=100)
@@ -246,7 +246,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual(len(here.command(ann, "peek", limit=1000)["messages"]), 40)
         self.assertLessEqual(max(asked), 200)
 
-    def test_large_messages(self):
+    def test_short_read_is_not_end_of_queue(self):
         """A read that the store ends early, for its bytes, is not the end of the queue."""
         here = self.limited(QueueRule(pattern="jobs", window=64, window_bytes=1 << 26))
         ann = here.guest("ann")
@@ -260,7 +260,7 @@ class Limits(SynchronousTestCase):
                 worker.send(kinds.ACK, "jobs", offset=number, seq=0)
         self.assertEqual(seen, [b"%2d" % number for number in range(12)])
 
-    def test_a_long_line(self):
+    def test_long_ordering_key_backlog_is_read_linearly(self):
         """One ordering key with much behind it: what is read of the store grows with the messages, not with their
         square; other keys behind it are served meanwhile."""
         here = self.limited(QueueRule(pattern="jobs", window=16))
@@ -290,7 +290,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual(seen[:12].count(b"other"), 6)
         self.assertLess(sum(read), 8 * 600)
 
-    def test_early_bytes(self):
+    def test_bytes_waiting_for_startup_are_limited(self):
         """What waits for the start is bounded in bytes, too."""
         early = QueueCore(JOBS, later=True, config=Config(queue_limits=QueueLimits(pending_bytes_max=1000)))
         ann = early.guest("ann")

@@ -14,11 +14,11 @@ class Histories(SynchronousTestCase):
 
     @given(st.lists(STEPS, min_size=5, max_size=60))
     @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
-    def test_promises_hold(self, steps):
+    def test_queue_guarantees_hold(self, steps):
         """No loss, order per key, no more deliveries than allowed, duplicates only where a lease or a node ended."""
         run(steps)
 
-    def test_two_long_lines(self):
+    def test_two_ordering_key_backlogs_stay_in_order(self):
         """The line of one key is done with while it is read for the other: what is read behind it does not overtake."""
         put = ("put", "a", 0, 0, 6)
         steps = [put, put, put, put, ("storm", 0), ("answer",), put, ("put", "b", 0, 0, 8), ("consume", 0, 1)]

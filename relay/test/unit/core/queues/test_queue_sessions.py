@@ -62,7 +62,7 @@ class Sessions(SynchronousTestCase):
         self.core.turn()
         self.assertEqual([m.kind for m in back.take(kinds.REPLY, kinds.ERROR)], [kinds.REPLY])
 
-    def test_not_resumed(self):
+    def test_messages_return_after_resume_window(self):
         """When the window is over it goes back."""
         worker = self.core.worker()
         self.core.put(self.ann)
@@ -74,7 +74,7 @@ class Sessions(SynchronousTestCase):
         self.core.pass_time(2)
         self.assertEqual([n for n, _ in self.core.deliveries(other)], [1])
 
-    def test_died(self):
+    def test_crashed_consumers_messages_return_early(self):
         """A connection that is closed without a goodbye is that of a process that died: others get what it held soon,
         and that delivery counts. Whoever is back in time keeps it; whoever is back later, what nobody else has got."""
         for away_s, others in ((4, False), (6, True), (6, False)):
@@ -106,7 +106,7 @@ class Sessions(SynchronousTestCase):
             self.core.turn()
             self.core.command(self.ann, "purge")
 
-    def test_unconsume(self):
+    def test_unconsume_stops_deliveries_but_allows_settling(self):
         """No more messages; what is held may still be settled."""
         worker = self.core.worker()
         self.core.put(self.ann)
@@ -121,7 +121,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(worker.answer(worker.send(kinds.UNCONSUME, "jobs")).kind, kinds.ERROR)
         self.assertEqual(self.core.queues.sessions.sessions, {})
 
-    def test_nothing_is_left(self):
+    def test_empty_unused_queue_is_deleted(self):
         """A queue that is empty and that nobody consumes is forgotten, with its window and timers."""
         worker = self.core.guest()
         timers = len(self.core.hub.wheel)

@@ -17,7 +17,7 @@ JOBS = QueueRule(pattern="jobs", lease_s=10, deliveries_max=3, backoff_s_min=1, 
 class Store(SynchronousTestCase):
     """A store that does what it is asked when the test says so."""
 
-    def test_order_of_a_session(self):
+    def test_put_keeps_sessions_message_order(self):
         """What a session sends behind a message for a queue, others see behind it: pushes, and publications that have
         a store of their own; puts go on one behind the other."""
         disk = ChannelRule(pattern="disk.*", history=ChannelHistory(kind="durable"))
@@ -48,7 +48,7 @@ class Store(SynchronousTestCase):
         self.assertEqual([each.kind for each in ann.take()], [kinds.ERROR])
         self.assertEqual((here.router.behind.lines, ann.peer.pauses), ({}, set()))
 
-    def test_an_ack_that_nobody_waits_for(self):
+    def test_unrequested_ack_is_retried_after_store_error(self):
         """The store could not take it for now, and nobody is told: it is tried again, the message does not come
         again."""
         core = QueueCore(JOBS, later=True)

@@ -30,7 +30,7 @@ class Delivering(SynchronousTestCase):
         """Put messages; their numbers."""
         return [self.core.put(self.ann, body=body, **more).get(kinds.OFFSET) for body in bodies]
 
-    def test_a_delivery(self):
+    def test_delivery_carries_message_and_settlement_fields(self):
         """A push without seq, as it was put, with what is needed to settle it."""
         worker = self.core.worker(lease_ms=2500)
         self.put(b"body", name="job.new", metadata={"k": "v"}, ordering_key="o", ttl_ms=60_000)
@@ -57,14 +57,14 @@ class Delivering(SynchronousTestCase):
         answer = worker.send(kinds.CONSUME, "jobs", credits=1)
         self.assertEqual(worker.answer(answer).fields, {kinds.CREDITS: 1, kinds.LEASE_MS: 10_000})
 
-    def test_in_turn(self):
+    def test_consumers_are_served_round_robin(self):
         """Consumers with credit are served one after the other, whatever their credit."""
         many, few = self.core.worker(credits=10), self.core.worker(credits=2)
         self.put(*[b"x"] * 6)
         self.assertEqual([n for n, _ in self.core.deliveries(many)], [1, 3, 5, 6])
         self.assertEqual([n for n, _ in self.core.deliveries(few)], [2, 4])
 
-    def test_what_was_there_before(self):
+    def test_messages_wait_for_first_consumer(self):
         """Messages wait for the first consumer; more than the window are read as they are taken."""
         self.core = core(window=8)
         self.ann = self.core.guest("ann")
@@ -96,7 +96,7 @@ class Delivering(SynchronousTestCase):
         worker.send(kinds.ACK, "jobs", offset=urgent)
         self.assertEqual(self.core.deliveries(worker), [(3, b"x")])
 
-    def test_order_per_key(self):
+    def test_ordering_key_blocks_later_messages(self):
         """While one message of a key is held or waits for another delivery, no later one of the key is delivered."""
         worker = self.core.worker()
         self.put(b"a1", b"a2", ordering_key="a")
@@ -110,7 +110,7 @@ class Delivering(SynchronousTestCase):
         worker.send(kinds.ACK, "jobs", offset=1)
         self.assertEqual([body for _, body in self.core.deliveries(worker)], [b"a2"])
 
-    def test_deliver_at(self):
+    def test_scheduled_message_waits_for_its_time(self):
         """Not before its time, and others are not held back; also when far more are scheduled than the window holds."""
         self.core = core(window=8)
         self.ann = self.core.guest("ann")
@@ -198,7 +198,7 @@ class Settling(SynchronousTestCase):
         self.core.later.advance()
         self.assertEqual([m.kind for m in worker.take()], [kinds.REPLY])
 
-    def test_many_at_once(self):
+    def test_one_ack_settles_several_messages(self):
         """One ack for several; those that are not held are named."""
         self.put(3)
         self.assertEqual(msgspec.json.decode(self.answer(self.worker, kinds.ACK, {"offsets": [1, 2, 9]}).body),
@@ -206,7 +206,7 @@ class Settling(SynchronousTestCase):
         self.assertEqual(self.core.command(self.ann, "info")["waiting"], 1)
         self.assertEqual(self.answer(self.worker, kinds.ACK, {"offsets": [3]}).kind, kinds.REPLY)
 
-    def test_back_off(self):
+    def test_redelivery_backoff_doubles(self):
         """The wait doubles with each delivery, up to its limit; the last delivery is followed by none."""
         self.core = core(deliveries_max=5)
         self.ann, self.worker = self.core.guest("ann"), self.core.worker()
@@ -244,7 +244,7 @@ class Settling(SynchronousTestCase):
         self.assertEqual(late.get(kinds.ERROR_CODE), errors.NotFound.code)
         self.assertEqual([n for n, _ in self.core.deliveries(self.worker)], [3])
 
-    def test_late_ack(self):
+    def test_late_ack_is_accepted_before_redelivery(self):
         """While it waits for another delivery, an ack of who had it is taken."""
         self.put()
         self.core.pass_time(10.2)
@@ -261,7 +261,7 @@ class Settling(SynchronousTestCase):
             (again,) = self.worker.take(kinds.PUSH)
             self.assertEqual(again.get(kinds.DELIVERIES), 1)
 
-    def test_dead_letters(self):
+    def test_dead_letter_is_published_with_reason(self):
         """The rule's channel gets the body, and in the metadata why; also when the message's own leaves no room."""
         self.core = core(dead_letter="dead.jobs")
         self.ann, self.worker = self.core.guest("ann"), self.core.worker()
@@ -279,7 +279,7 @@ class Settling(SynchronousTestCase):
         self.assertEqual(metadata, {f"dead.{key}": value for key, value in expected.items()})
         self.assertEqual(other.get(kinds.METADATA)["dead.offset"], "2")
 
-    def test_a_settlement_that_failed(self):
+    def test_failed_ack_is_reported_and_redelivered(self):
         """The store could not take an ack: who waits hears, and the message comes again."""
         self.core = QueueCore(JOBS, later=True)
         self.core.later.advance()
@@ -307,7 +307,7 @@ class Settling(SynchronousTestCase):
             self.core.later.advance()
             self.core.later.answer()
 
-    def test_not_counted(self):
+    def test_uncounted_nack_uses_no_attempt(self):
         """A delivery that was not the message's fault does not count, and may be put off."""
         self.put()
         for _ in range(3):
@@ -339,7 +339,7 @@ class Settling(SynchronousTestCase):
 class Restarts(SynchronousTestCase):
     """What a node finds at its start."""
 
-    def test_all_that_was_not_settled(self):
+    def test_unsettled_messages_survive_restart(self):
         """Messages, dead ones and a pause are there; leases are not; deliveries are those that the store was told."""
         first = core(backoff_s_min=0)
         ann, worker = first.guest("ann"), first.worker(credits=2)

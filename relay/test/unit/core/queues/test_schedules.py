@@ -23,7 +23,7 @@ BERLIN = ZoneInfo("Europe/Berlin")
 class TimesTests(SynchronousTestCase):
     """What a cron expression means."""
 
-    def test_change_of_clocks(self) -> None:
+    def test_daylight_saving_change_runs_job_once(self) -> None:
         """A job of a night in which clocks are changed is done once, also when its hour is left out or comes twice."""
         times = CronTimes("30 2 * * *", "Europe/Berlin")
         for month, day, hours in ((3, 29, 23.5), (10, 25, 24)):
@@ -79,7 +79,7 @@ class ScheduleTests(SynchronousTestCase):
         self.hour = (core.hub.wall() // 3600 + 1) * 3600
         self.wait_s = self.hour - core.hub.wall()
 
-    def test_each_hour(self) -> None:
+    def test_job_runs_at_each_scheduled_time(self) -> None:
         """At each of its times there is one message, as it is configured."""
         core = self.started()
         core.pass_time(self.wait_s - 1)
@@ -115,7 +115,7 @@ class ScheduleTests(SynchronousTestCase):
         core.pass_time(1)
         self.assertEqual(len(self.jobs(core)), 2)
 
-    def test_clock_was_wrong(self) -> None:
+    def test_schedule_recovers_from_wrong_clock(self) -> None:
         """A machine that starts a year ahead and is told so goes on with the times that come, not in a year."""
         year_s = 365 * 86_400
         core = self.started()
@@ -128,7 +128,7 @@ class ScheduleTests(SynchronousTestCase):
         core.pass_time(10)
         self.assertEqual(len(self.jobs(core)), 2)
 
-    def test_no_room(self) -> None:
+    def test_job_waits_for_space_in_queue(self) -> None:
         """Without room for it the message is put when there is some."""
         core = self.started()
         ann = core.guest("ann")

@@ -103,7 +103,7 @@ class MatchTests(RoomCase):
         self.assertEqual(len(ann.call("list", room="game.*", properties={"level": 2})), 1)
         self.assertEqual(self.player("eve", realm="other").call("list", room="game.*"), [])
 
-    def test_by_name(self):
+    def test_named_room_is_unique(self):
         """There is one of a name; it may be full, or locked."""
         ann, bob, cat = self.player("ann"), self.player("bob", 1), self.player("cat")
         self.assertRaises(errors.NotFound, ann.join, "game.a", create=False)
@@ -168,7 +168,7 @@ class PlayTests(RoomCase):
         for node in self.nodes:
             node.draining = False
 
-    def test_first_whole(self):
+    def test_late_joiner_gets_full_state_then_deltas(self):
         """A late comer gets the whole state, and from what it confirms on only what has changed."""
         self.assertEqual((self.bob.read()["points"], self.bob.came[0].base), ({"ann": 0, "bob": 0}, 0))
         self.assertEqual(self.bob.told, [("hello", "bob")])
@@ -178,7 +178,7 @@ class PlayTests(RoomCase):
         self.assertEqual((last.state, last.base > 0), ({"steps": last.tick}, True))
         self.assertAlmostEqual(last.time, last.tick / 10, delta=0.011)
 
-    def test_lost_pictures(self):
+    def test_lost_updates_fall_back_to_full_state(self):
         """Any may be lost; who confirms nothing for long gets the whole state again."""
         self.bob.read()
         self.ann.call("leave", room="game.a", member=self.ann.seat["member"])
@@ -190,7 +190,7 @@ class PlayTests(RoomCase):
         self.bob.say(tick=10**9)
         self.assertEqual((self.bob.read()["points"], self.bob.came[-1].base), ({"bob": 0}, 0))
 
-    def test_whole_always(self):
+    def test_room_can_always_send_full_state(self):
         """If the class says so."""
         self.begin(type("Whole", (Game,), {"changes": False}))
         self.ann.read()
@@ -207,7 +207,7 @@ class PlayTests(RoomCase):
         self.wait(15)
         self.assertEqual(self.ann.guest.take(kinds.PUSH), [])
 
-    def test_newest_input(self):
+    def test_only_newest_input_counts(self):
         """Of those before a step the newest counts, once, however often it is said."""
         for seq, value in ((1, 1), (3, 4), (2, 2)):
             self.ann.say(seq=seq, value=value)
@@ -216,7 +216,7 @@ class PlayTests(RoomCase):
         self.wait(0.2)
         self.assertEqual((self.ann.read()["points"]["ann"], self.ann.pictures.input), (4, 3))
 
-    def test_bad_input(self):
+    def test_bad_input_does_not_affect_others(self):
         """It costs the others nothing, whether its type is wrong or the room trips over it."""
         self.ann.say(seq=1, value="many")
         self.bob.say(seq=1, value=0)
@@ -253,7 +253,7 @@ class PlayTests(RoomCase):
         self.assertEqual({each.tick % 5 for each in cat.came}, {0})
         self.assertRaises(errors.Full, self.player("dan").join, "game.a", spectator=True)
 
-    def test_away_and_back(self):
+    def test_seat_is_held_during_disconnect(self):
         """The seat is held: for the session, and by its key for the same user's next one; but not for ever."""
         self.ann.guest.vanish()
         self.wait(2)
@@ -321,7 +321,7 @@ class FarMatchTests(MatchTests):
 
     count = 3
 
-    def test_huge_number(self):
+    def test_huge_number_cannot_cross_nodes(self):
         """It cannot pass between nodes."""
         self.assertRaises(errors.BadBody, self.player("ann").join, properties={"level": 10**30})
 
@@ -357,7 +357,7 @@ class FarPlayTests(PlayTests):
         self.wait(5)
         self.assertEqual(Game.heard, ["away bob", "expired bob"])
 
-    def test_one_of_a_name(self):
+    def test_named_room_stays_unique_during_migration(self):
         """At whichever moment of a move somebody asks for the room, it is found, and no second one is made."""
         for moment in range(-3, 8):
             self.begin(type("Large", (Game,), {"seats": 3}))

@@ -60,12 +60,12 @@ class AloneTests(RoomCase):
         self.wait(2.1)
         self.player("ann").join(join=False)
 
-    def test_huge_number(self):
+    def test_huge_number_is_refused_on_one_node(self):
         """It is refused also where it passes no link: the room could not be listed for other nodes, nor move."""
         for wish in ({"properties": {"level": 10**30}}, {"info": [10**30]}):
             self.assertRaises(errors.BadBody, self.player("ann").join, **wish)
 
-    def test_input_type_trips(self):
+    def test_error_in_input_type_does_not_affect_others(self):
         """The code of an input's type is the application's, too: its mistake costs neither step nor others' input."""
 
         class Sharing(Game):
@@ -82,7 +82,7 @@ class AloneTests(RoomCase):
         self.assertEqual(bob.read(), {"points": {"ann": 0, "bob": 25}, "steps": steps + 1})
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_kicked_meanwhile(self):
+    def test_kicked_member_does_not_regain_permissions(self):
         """Who is kicked in the middle of a round of pictures or beats does not get the room's permissions back."""
 
         class Viewing(Game):
@@ -127,7 +127,7 @@ class AloneTests(RoomCase):
         self.wait(0.3)
         self.assertEqual((len(loose), len(set(loose)), len(bob.guest.take())), (6, 3, 3))
 
-    def test_other_pushes(self):
+    def test_other_reserved_names_accept_no_pushes(self):
         """No other name of the server's own takes one."""
         ann = self.player("ann")
         self.assertRaises(errors.Denied, ann.answer, ann.guest.send(kinds.PUSH, rooms.JOIN, {"room": "game.*"}, seq=9))
@@ -138,7 +138,7 @@ class FarTests(RoomCase):
 
     count = 3
 
-    def test_cancelled_joins(self):
+    def test_cancelled_joins_count_until_finished(self):
         """They go on at the other nodes, so they count until they are over."""
         self.start(Plain, rooms_per_session_max=2)
         for node in (1, 2, 3):
@@ -158,7 +158,7 @@ class FarTests(RoomCase):
             self.player("ann").join(join=False)
             self.assertEqual(len(self.homes()), 2)
 
-    def test_drain_beside_a_silent_node(self):
+    def test_drain_waits_once_for_silent_node(self):
         """It is waited for once, not for each room, whenever it fell silent."""
         for silent_after_s in (0, 0.015):
             self.start(Plain, nodes_timeout_s=1)
@@ -172,7 +172,7 @@ class FarTests(RoomCase):
             self.wait(1.5)
             self.assertEqual(self.homes(), [3] * 4)
 
-    def test_drain_spreads(self):
+    def test_drain_spreads_rooms_evenly(self):
         """The rooms go to the others in equal parts."""
         self.nodes[1].draining = self.nodes[2].draining = True
         for number in range(4):

@@ -50,7 +50,7 @@ class Parsing(SynchronousTestCase):
 
     @given(st.lists(st.sampled_from(SEEDS), max_size=8), st.integers(0, 8))
     @runs(100)
-    def test_where_frames_end(self, said: list[object], at: int) -> None:
+    def test_commands_are_independent_of_framing(self, said: list[object], at: int) -> None:
         """One frame or two, the commands are the same."""
         parts = [lines(*said[:at]), lines(*said[at:])]
         found = [each for part in parts for each in commands.read(part, 10)]
@@ -88,7 +88,7 @@ class Sessions(SynchronousTestCase):
         client.heard()
         return client.closed
 
-    def test_one_frame(self) -> None:
+    def test_commands_may_share_frame_with_connect(self) -> None:
         """connect and what follows it may come together; one's own publication is there before its reply."""
         client = CentrifugeClient(self.node)
         client.say(
@@ -116,7 +116,7 @@ class Sessions(SynchronousTestCase):
             self.assertEqual(client.ask(**request)["error"]["code"], code, request)
         self.assertEqual(client.closed, 0)
 
-    def test_what_others_publish(self) -> None:
+    def test_bodies_of_each_codec_are_converted(self) -> None:
         """Bodies of each codec, in one line; one that is not what it says reaches nobody here."""
         client = self.node.client()
         client.ask(subscribe={"channel": "kept:a"})
@@ -146,7 +146,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(self.closed(early), 3501)
         self.assertEqual(witness.ask(publish={"channel": "a", "data": 1})["publish"], {})
 
-    def test_new_tokens(self) -> None:
+    def test_refresh_needs_token_for_same_channels(self) -> None:
         """One for the same channels is taken; for others the client has to connect anew. An info may be in base64."""
         token = "e30.eyJjaGFubmVscyI6WyJhIl0sImI2NGluZm8iOiJleUp1SWpveGZRPT0ifQ.x"  # a; {"n": 1}
         client = self.node.client(token=token)
@@ -157,7 +157,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(self.closed(client), 3010)
         self.assertEqual(self.node.core.gate.metrics.closes["slow_consumer"], 0)
 
-    def test_failed_refresh(self) -> None:
+    def test_failed_refresh_records_its_cause(self) -> None:
         """The close is recorded with its cause, and a temporary failure lets the SDK reconnect."""
         closes = []
         self.node.core.gate.on_closed = lambda peer, session, reason, text: closes.append((reason, text))
@@ -221,7 +221,7 @@ class Sessions(SynchronousTestCase):
         ):  # fmt: skip
             self.assertEqual(late.ask(subscribe={"channel": "b", "tf": tree})["error"]["code"], code, tree)
 
-    def test_signs_of_life(self) -> None:
+    def test_unanswered_pings_end_connection(self) -> None:
         """The server's pings come in the time that it told; who answers none is lost, and may come back."""
         client = self.node.client()
         wait_s = client.welcome["ping"]
@@ -232,7 +232,7 @@ class Sessions(SynchronousTestCase):
         self.node.core.pass_time(100)
         self.assertEqual(self.closed(client), 3012)
 
-    def test_how_connections_end(self) -> None:
+    def test_close_code_controls_reconnect(self) -> None:
         """The code tells the SDK whether to come back: up to 3499 it does, but not after 1009."""
         for reason, code in (
             (kinds.DRAIN, 3001), (kinds.SLOW_CONSUMER, 3008), (kinds.EXPIRED, 3005), (kinds.KICKED, 3503),

@@ -57,7 +57,7 @@ class Deltas(SynchronousTestCase):
 
     @given(st.sampled_from(ALPHABETS), st.data())
     @runs(300)
-    def test_comes_back(self, alphabet: str, data: st.DataObject) -> None:
+    def test_delta_reproduces_new_payload(self, alphabet: str, data: st.DataObject) -> None:
         """The new payload is made of the old one, whatever has changed; of text all pieces are text."""
         text = st.text(alphabet, max_size=60)
         kept = data.draw(st.lists(text, max_size=6))
@@ -121,7 +121,7 @@ class Subscriptions(SynchronousTestCase):
             self.assertEqual([changed for changed, _ in self.read(second)], [False, False])
             self.assertEqual([each["push"]["pub"]["data"] for each in plain.heard()][1], "short")
 
-    def test_not_here(self) -> None:
+    def test_unconfigured_channel_gets_full_payloads(self) -> None:
         """Where the configuration does not name the channel, or the kind is unknown, payloads are as they are."""
         client = self.node.client()
         for asked in ({"channel": "a:b", "delta": "fossil"}, {"channel": "news:b", "delta": "other"}):

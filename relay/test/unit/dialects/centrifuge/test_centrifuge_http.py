@@ -127,7 +127,7 @@ class TwoWays(SynchronousTestCase):
         self.node.turn()
         self.assertEqual(transport.take(), sized(b"\x08\x02\x32\x00"))
 
-    def test_whose_it_is(self) -> None:
+    def test_sending_needs_session_secret(self) -> None:
         """Only who knows the secret of a session can send for it; other clients' sessions take nothing."""
         stream = Stream(self.node, "/connection/http_stream", CONNECT)
         secret, session, realm = stream.first[0]["connect"]["session"].split("/")
@@ -161,7 +161,7 @@ class TwoWays(SynchronousTestCase):
         node.ask("/connection/uni_sse", body)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_other_node(self) -> None:
+    def test_commands_may_reach_any_node(self) -> None:
         """Commands may reach any node of a cluster."""
         cluster = MessageCluster(2, CONFIG)
         one, two = (Node(core) for core in cluster.cores.values())
@@ -199,7 +199,7 @@ class TwoWays(SynchronousTestCase):
         self.node.core.pass_time(100)
         self.assertEqual(stream.heard()[-1]["push"]["disconnect"]["code"], 3012)
 
-    def test_other_sites(self) -> None:
+    def test_allowed_origins_may_connect(self) -> None:
         """Pages that may open a WebSocket may do this."""
         page = "https://shop.example"
         self.assertEqual(self.node.answer("/connection/http_stream", b"{}", Origin=page).status, 403)
@@ -226,7 +226,7 @@ class OneWay(SynchronousTestCase):
         found: Json = reply["connect"]
         return found
 
-    def test_over_http(self) -> None:
+    def test_one_way_http_delivers_unwrapped_pushes(self) -> None:
         """Pushes without a wrapper, in the server's subscriptions; pings need no answer."""
         for path in ("uni_http_stream", "uni_sse"):
             stream = Stream(self.node, f"/connection/{path}", self.request)

@@ -123,7 +123,7 @@ class Listening(SynchronousTestCase):
         node.client().ask(publish={"channel": "fine", "data": "still"})
         self.assertEqual([each["push"]["pub"]["data"] for each in witness.heard()], ["still"])
 
-    def test_by_the_address(self) -> None:
+    def test_url_can_select_protobuf(self) -> None:
         """Some have no subprotocol."""
         node = CentrifugeNode()
         for address in (f"{PATH}?format=protobuf", f"{PATH}?x=1&cf_protocol=protobuf"):

@@ -26,7 +26,7 @@ class SharedLink(MajulaCase):
         self.assertEqual(self.n1.result("init", "whoami"), {"id": "relay"})
         self.assertIs(self.relay.network.members["n1"], self.member)
 
-    def test_deep_json(self) -> None:
+    def test_deep_json_becomes_text_or_is_refused(self) -> None:
         """From a node it is text; from a client it is refused."""
         self.eve.send(kinds.SUBSCRIBE, "t")
         self.n1.send(frames.PUBLISH, f"t|{DEEP}")
@@ -34,7 +34,7 @@ class SharedLink(MajulaCase):
         self.eve.send(kinds.PUSH, "bob", DEEP.encode(), codec=kinds.JSON, user="majula:n1")
         self.assertEqual(self.n1.take(frames.P2P), [])
 
-    def test_odd_ids(self) -> None:
+    def test_nodes_with_invalid_ids_are_skipped(self) -> None:
         """Nodes whose ids cannot be users are left out of heartbeats and bundles, and their messages are dropped."""
         odd = "x" * 61, "a\0b", ""
         self.n1.send(frames.HEARTBEAT, link_set(*(("n1", each, 1, 1) for each in (*odd, "far"))))
@@ -45,7 +45,7 @@ class SharedLink(MajulaCase):
         self.assertEqual([each.body for each in self.eve.take(kinds.EVENT)], [b"2"])
         self.assertEqual(self.relay.nodes(), ["majula:far", "majula:n1"])
 
-    def test_grows_when_escaped(self) -> None:
+    def test_message_too_large_after_escaping_is_not_sent(self) -> None:
         """Events, pushes, calls and results that would not fit into a message are not sent."""
         text = "\1" * 200_000
         self.n1.send(frames.TOPIC_INIT, "t")
@@ -70,7 +70,7 @@ class SharedLink(MajulaCase):
 class Bounds(MajulaCase):
     """Of what a node has relay keep."""
 
-    def test_long_names(self) -> None:
+    def test_overlong_topic_is_not_stored(self) -> None:
         """A topic that cannot be a channel is not kept."""
         self.use(topics_max=1)
         for each in ("x" * 256, "t"):
@@ -79,7 +79,7 @@ class Bounds(MajulaCase):
         self.assertEqual([each.data for each in self.n1.take(frames.PUBLISH)], ["t|1"])
         self.assert_logged("with more than 255 bytes are ignored")
 
-    def test_closed_while_opening(self) -> None:
+    def test_stream_closed_while_opening_still_counts(self) -> None:
         """Such a stream counts until the disk has answered."""
         self.use(streams_max=2, files=MajulaFiles(folder=str(Path(self.mktemp()))))
         self.patch(self.relay.home.folder, "_in_thread", lambda *_: Deferred())

@@ -34,7 +34,7 @@ class Routing(MajulaCase):
         """relay's."""
         return self.relay.network.routes.hops
 
-    def test_by_cost(self) -> None:
+    def test_cheapest_route_is_used(self) -> None:
         """Two quick hops are taken before a slow one, until the costs change."""
         for each, delay_s in ((self.n2, 0.01), (self.n1, 0.2)):
             self.relay.door.clock.advance(delay_s)
@@ -119,7 +119,7 @@ class Routing(MajulaCase):
         self.assertEqual(got, [("t|1", "n2", ["n2", "a"]), ("t|2", "a", None), ("t|1", "n3", None)])
         self.assertEqual([each.body for each in self.eve.take(kinds.EVENT)], [b"1"])
 
-    def test_two_links(self) -> None:
+    def test_duplicate_links_deliver_once(self) -> None:
         """What comes on both counts once; the newest is written to, and the other when that has ended."""
         again = Neighbour(self.relay, "n1")
         again.write(self.n1.send(frames.REQUEST, {"Fun": "whoami"}, entity="init"))
@@ -127,7 +127,7 @@ class Routing(MajulaCase):
         again.transport.lose()
         self.assertEqual(self.n1.result("init", "whoami"), {"id": "relay"})
 
-    def test_before_its_route(self) -> None:
+    def test_unknown_node_is_answered_on_its_link(self) -> None:
         """A node that is not known yet is answered the way it came, and forgotten when it falls silent."""
         self.n1.send(frames.REQUEST, {"Fun": "whoami"}, entity="init", source="far")
         self.assertEqual([(each.to, each.route) for each in self.n1.take(frames.RESPONSE)], [("far", "n1")])
@@ -179,7 +179,7 @@ class Nowhere(TwistedRuntime):
 class Dialling(MajulaCase):
     """Of ``majula.peers``."""
 
-    def test_no_answer(self) -> None:
+    def test_dialling_times_out_and_backs_off(self) -> None:
         """An attempt is given up after the time-out; pauses double up to it, and end with the node."""
         clock = self.relay.door.clock
         runtime = Nowhere(clock)
@@ -202,7 +202,7 @@ class Topics(MajulaCase):
         self.relay.second()
         return [topic for each in self.n1.data(frames.TOPICS) for topic in each["topics"]]
 
-    def test_to_relay(self) -> None:
+    def test_node_publications_reach_relay_clients(self) -> None:
         """relay subscribes while a client is in the channel; a payload is JSON or text."""
         self.eve.send(kinds.SUBSCRIBE, "news.%2A")
         self.assertEqual((self.announced(), self.n1.take(frames.TOPIC_INIT)[0].data), (["news.*"], "news.*"))
@@ -215,7 +215,7 @@ class Topics(MajulaCase):
         self.eve.send(kinds.UNSUBSCRIBE, "news.%2A")
         self.assertEqual((self.announced(), self.n1.take(frames.TOPIC_EXIT)[0].data), ([], "news.*"))
 
-    def test_from_relay(self) -> None:
+    def test_relay_publications_reach_subscribed_nodes(self) -> None:
         """A node gets events from TopicInit or its flood on, until TopicExit or a flood without the topic."""
         for type_, data, expected in (
             (frames.TOPIC_INIT, "t", ["t|hi"]), (frames.TOPIC_EXIT, "t", []),
@@ -233,7 +233,7 @@ class Topics(MajulaCase):
         self.assertEqual([each.data for each in self.n1.take(frames.PUBLISH)], ["t|[1]"])
         self.assert_logged("must be UTF-8")
 
-    def test_between_nodes(self) -> None:
+    def test_floods_are_forwarded_between_nodes(self) -> None:
         """Floods are passed on; relay neither subscribes for other nodes nor repeats their events."""
         n2 = Neighbour(self.relay, "n2")
         n2.send(frames.TOPIC_INIT, "t")
@@ -260,7 +260,7 @@ class Topics(MajulaCase):
         self.assertEqual(self.n1.take(frames.PUBLISH), [])
         self.assertIn("no permission `call`", self.n1.result("calc", "add"))
 
-    def test_topics_max(self) -> None:
+    def test_topics_are_limited_in_both_directions(self) -> None:
         """In both directions."""
         self.use(topics_max=2)
         self.n1.send(frames.TOPICS, {"topics": list("abc")})
@@ -271,7 +271,7 @@ class Topics(MajulaCase):
         self.assert_logged("of 'n1' beyond 2")
         self.assert_logged("relay's topics beyond 2")
 
-    def test_session_ended(self) -> None:
+    def test_node_gets_new_session_after_kick(self) -> None:
         """When an operator ends a node's session, it gets a new one."""
         (session,) = self.relay.core.hub.realms["default"].users["majula:n1"]
         session.close(kinds.KICKED, "")
@@ -283,7 +283,7 @@ class Topics(MajulaCase):
 class Functions(MajulaCase):
     """They are procedures."""
 
-    def test_of_relay(self) -> None:
+    def test_relay_procedures_are_announced_and_answered(self) -> None:
         """They are announced, listed and answered."""
         self.eve.send(kinds.REGISTER, "calc.add")
         self.relay.second()
@@ -296,7 +296,7 @@ class Functions(MajulaCase):
         (got,) = self.n1.take(frames.RESPONSE)
         self.assertEqual((got.invoke_id, got.data), (number, '{"Fun":"add","Result":"five","Error":""}'))
 
-    def test_errors_of_relay(self) -> None:
+    def test_relay_call_errors_are_reported(self) -> None:
         """No such function, a deadline, and a request that is sent again."""
         self.assertEqual(self.n1.result("calc", "add"), NOT_FOUND)
         self.eve.send(kinds.REGISTER, "calc.add")
@@ -308,7 +308,7 @@ class Functions(MajulaCase):
         self.assertEqual(again, "duplicate invokeId: -7")
         self.assertIn("deadline", late)
 
-    def test_every_nodes(self) -> None:
+    def test_init_functions_exist_unless_overridden(self) -> None:
         """Those of ``init``, unless relay has a procedure of that name."""
         for function, params, expected in (
             ("add", {"a": 5, "b": 6}, {"sum": 11}), ("echo", {"a": 1}, {"echo": {"a": 1}}),
@@ -323,7 +323,7 @@ class Functions(MajulaCase):
         self.n1.call("init", "add")
         self.assertEqual((len(self.eve.take(kinds.PULL)), self.n1.take(frames.RESPONSE)), (1, []))
 
-    def test_of_nodes(self) -> None:
+    def test_node_functions_are_called_in_turn(self) -> None:
         """Nodes take turns; only the one that was asked can answer; errors keep their text."""
         n2 = Neighbour(self.relay, "n2")
         for each in (self.n1, n2):
@@ -341,7 +341,7 @@ class Functions(MajulaCase):
             by.send(frames.RESPONSE, answer, invoke_id=request.invoke_id)
             self.assertEqual([(each.kind, each.body) for each in self.eve.take()], [expected])
 
-    def test_of_one_node(self) -> None:
+    def test_one_node_is_called_through_its_user(self) -> None:
         """By its user; parameters are an object; a node that is lost fails its calls and has no functions."""
         self.n1.send(frames.SERVICES, {"functions": {"add": "calc"}})
         self.eve.send(kinds.PULL, "whoami", [1], user="majula:n1")

@@ -84,7 +84,7 @@ class Requests(SignalingCase):
         self.assertEqual(a.take(), [frame(RESPONSE, "b", "a", response("a")["data"])])
         self.assertEqual((b.send(response("a")), a.take(), calls_of(self.core.hub)), ([], [], 0))
 
-    def test_same_invoke_id(self) -> None:
+    def test_same_invoke_id_does_not_mix_responses(self) -> None:
         """Two nodes that use one id get each its own response."""
         a, b, c = self.node("a"), self.node("b"), self.node("c")
         a.send(request("b"))
@@ -93,7 +93,7 @@ class Requests(SignalingCase):
         b.send(response("a", "for a"))
         self.assertEqual([each.take()[0]["data"]["public_addr"] for each in (a, c)], ["for a", "for c"])
 
-    def test_no_response(self) -> None:
+    def test_missing_response_is_reported(self) -> None:
         """A node that is not there, says nothing or leaves: the one that has asked hears of it."""
         self.use(direct=Direct(ring_s=1, calls_per_session_max=1))
         a, b = self.node("a"), self.node("b")
@@ -115,7 +115,7 @@ class Requests(SignalingCase):
         self.node("b")
         self.assert_fails(self.node("a").send(request("b")), "no permission `direct`")
 
-    def test_client_of_relay_asks(self) -> None:
+    def test_relay_client_can_request_addresses(self) -> None:
         """By ``$direct.call``, if it names the way."""
         b, eve = self.node("b"), self.core.guest("eve")
         seq = eve.send(kinds.PULL, "$direct.call", {"user": "b"})
@@ -127,7 +127,7 @@ class Requests(SignalingCase):
         self.assertEqual((signal.name, end.name), ("$direct.signal", "$direct.end"))
         self.assertEqual(json.loads(signal.body.partition(b" ")[2]), response("eve")["data"])
 
-    def test_accepted_and_silent(self) -> None:
+    def test_accepted_call_without_address_expires(self) -> None:
         """A client of relay that accepts and names no address keeps no call for ever."""
         a, eve = self.node("a"), self.core.guest("eve", device=NAME)
         a.send(request("eve"))

@@ -64,7 +64,7 @@ class Streams(StreamCase):
         end = Kept()
         return self.relay.network.streams.accept("n1", peer, end), end
 
-    def test_in_order(self) -> None:
+    def test_data_is_delivered_in_order(self) -> None:
         """Gaps are asked for, copies and other nodes' messages dropped, and a close waits for what came before it."""
         stub, end = self.accept()
         Neighbour(self.relay, "n2").send(frames.DATA, {"stub_id": stub.id, "seq": 1, "data": "eA=="})
@@ -89,7 +89,7 @@ class Streams(StreamCase):
         self.seconds(6)
         self.assertEqual((end.got, end.why), (b"???", ""))
 
-    def test_slow_reader(self) -> None:
+    def test_slow_reader_loses_nothing_within_window(self) -> None:
         """A sender that minds no window loses nothing, in any order, and relay keeps no more than its window."""
         self.use(stream_window_bytes=4000)
         stub, end = self.accept()
@@ -121,7 +121,7 @@ class Streams(StreamCase):
         self.assertEqual([each.data for each in self.n1.take(frames.CLOSE)], ["stub-1"])
         self.assertEqual(self.relay.network.streams.stubs, {})
 
-    def test_slow_link(self) -> None:
+    def test_slow_link_pauses_or_drops_without_closing(self) -> None:
         """Own streams wait for it, and those of other nodes lose data, rather than that it ends."""
         n2, producer = Neighbour(self.relay, "n2"), self.n1.transport.producer
         producer.pauseProducing()
@@ -136,7 +136,7 @@ class Streams(StreamCase):
         self.seconds(1)
         self.assertEqual(len({each["stub_id"] for each in self.n1.data(frames.DATA)}), 8)
 
-    def test_time_outs(self) -> None:
+    def test_opening_acks_and_idle_streams_time_out(self) -> None:
         """Of the call that opens it, of acknowledgements, and of a stream without traffic."""
         self.use(stream_idle_s=12)
         opening, (unanswered, owed), (_, idle) = Kept(), self.accept(), self.accept("stub-2")
@@ -148,7 +148,7 @@ class Streams(StreamCase):
             self.seconds(1)
             self.assertIn(words, end.why)
 
-    def test_same_id(self) -> None:
+    def test_same_id_replaces_first_connection(self) -> None:
         """A second connection with a stub's id ends the first, without a close that would hit the second."""
         self.use(streams_max=1)
         (_, first), (_, second) = self.accept(), self.accept()
@@ -238,7 +238,7 @@ class Files(StreamCase):
             self.n1.send(frames.ACK, {"stub_id": stub, "ack": pieces[-1][0]})
         self.assertEqual((got, len(self.n1.take(frames.CLOSE))), (content, 1))
 
-    def test_broken_off(self) -> None:
+    def test_aborted_upload_leaves_nothing(self) -> None:
         """Nothing stays of an upload that is too large, whose node is lost, or that a crash has left."""
         self.piece(self.open("a", "w")["peer_stub_id"], 1, bytes(2000))
         self.assert_logged("majula.files.bytes_max")

@@ -55,7 +55,7 @@ class Names(SynchronousTestCase):
 
     @given(TEXTS, TEXTS)
     @runs(200)
-    def test_there_and_back(self, one: str, other: str) -> None:
+    def test_majula_names_round_trip(self, one: str, other: str) -> None:
         """What Majula names comes back exactly, and is never a pattern or a name of the server's own."""
         procedure, channel = names.procedure_of(one, other), names.channel_of(one)
         self.assertEqual(names.service_of(procedure), (one, other))
@@ -67,7 +67,7 @@ class Names(SynchronousTestCase):
 
     @given(TEXTS)
     @runs(200)
-    def test_back_and_there(self, name: str) -> None:
+    def test_relay_names_round_trip(self, name: str) -> None:
         """A name of relay that has one in Majula is the only one with it."""
         service, topic = names.service_of(name), names.topic_of(name)
         self.assertEqual(name if service is None else names.procedure_of(*service), name)
@@ -92,7 +92,7 @@ class Frames(MajulaCase):
         signed = frames.register("node1", TOKEN, 1795215436, 2257028639889691942).data
         self.assertEqual(signed.rpartition("|")[2], "b1547afd58df35c64273bb2826706db8")
 
-    def test_captured_start(self) -> None:
+    def test_relay_reproduces_captured_handshake(self) -> None:
         """relay in the place of node1: it registers, echoes the cost request, and repeats node2's link."""
         relay = Relay("node1")
         node2 = Neighbour(relay, "node2")
@@ -117,14 +117,14 @@ class Frames(MajulaCase):
         written = frames.write(frame, size)
         self.assertEqual((unframed(written), int.from_bytes(written[1:4]) + 4), ([frame], min(size, len(written))))
 
-    def test_as_go_reads(self) -> None:
+    def test_json_is_parsed_as_in_go(self) -> None:
         """Keys in any case, unknown ones, escapes, and an empty message."""
         self.eve.send(kinds.SUBSCRIBE, "t")
         said = b'{"type":9,"DATA":"t|\\u003c","from":"n1","to":"relay","entity":null,"new":1}'
         self.n1.transport.feed(b"\2\0\0\0\2\0\0%c%b" % (len(said), said))
         self.assertEqual([each.body for each in self.eve.take(kinds.EVENT)], [b"<"])
 
-    def test_any_cuts(self) -> None:
+    def test_frames_are_independent_of_chunking(self) -> None:
         """However the bytes come, they mean the same."""
         self.eve.send(kinds.SUBSCRIBE, "t")
         numbers = iter(range(10**6))
@@ -165,7 +165,7 @@ class Frames(MajulaCase):
         self.n1.take(frames.RESPONSE)  # A generated message may happen to be a valid request.
         self.assertEqual((self.flushLoggedErrors(), self.n1.result("init", "whoami")), ([], {"id": "relay"}))
 
-    def test_too_large(self) -> None:
+    def test_oversized_fragments_are_refused(self) -> None:
         """A fragment is refused by its head, and fragments count together; before the register, less is allowed."""
         self.relay.door.listener_context.limits = Limits(frame_bytes_max=2000)
         self.eve.send(kinds.SUBSCRIBE, "t")
@@ -220,14 +220,14 @@ class Registers(MajulaCase):
         self.relay.door.turn()
         self.assertEqual(stranger.take(), b"")
 
-    def test_links_max(self) -> None:
+    def test_links_are_limited(self) -> None:
         """One that has ended makes room."""
         self.use(links_max=1)
         self.assertIn("majula.links_max", self.refusal(frames.register("n2", TOKEN, 10**9, -1)))
         self.n1.transport.lose()
         self.assertEqual(self.refusal(frames.register("n2", TOKEN, 10**9, -2)), "")
 
-    def test_without_token(self) -> None:
+    def test_no_links_without_token(self) -> None:
         """There are no links."""
         self.relay.door.listener_context.common.clear()
         self.assertIn("majula.token is not set", self.refusal(frames.register("n2", "None", 10**9, 1)))

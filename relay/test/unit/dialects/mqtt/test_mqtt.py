@@ -44,7 +44,7 @@ class Publishing(SynchronousTestCase):
         self.node.core.guest("eve").send(kinds.PUBLISH, "%24hidden", b"1")
         self.assertEqual(client.heard(), [])
 
-    def test_bad_filters(self) -> None:
+    def test_bad_filters_are_refused_individually(self) -> None:
         """They are refused one by one, and cost nothing else."""
         bad = ("a#", "a/#/b", "+a", "$share//x", "$share/g", "$share/+/x", "n" * 300, "/" * 64)
         for level, code in ((V3, 0x80), (V5, 0x8F)):
@@ -52,7 +52,7 @@ class Publishing(SynchronousTestCase):
             found = client.asked(subscribe(5, "ok", *bad, level=level))
             self.assertEqual(found, [(0x90, 5, 0, *[code] * len(bad))])
 
-    def test_every_qos(self) -> None:
+    def test_delivery_uses_lower_qos(self) -> None:
         """A message arrives with the lower QoS of those published and granted, and is acknowledged on both sides."""
         for level in (V3, V5):
             receiver, sender = self.node.connected("a", level), self.node.connected("b", level)
@@ -71,7 +71,7 @@ class Publishing(SynchronousTestCase):
                         self.assertEqual(receiver.asked(ack(0x50, got.id)), [(0x62, got.id, 0)])
                         self.assertEqual(receiver.asked(ack(0x70, got.id)), [])
 
-    def test_exactly_once(self) -> None:
+    def test_qos2_duplicate_is_not_delivered(self) -> None:
         """A PUBLISH with a packet id that is not released yet is acknowledged and not delivered again."""
         receiver, sender = self.node.connected("a"), self.node.connected("b", V5)
         receiver.subscribe("t")
@@ -82,7 +82,7 @@ class Publishing(SynchronousTestCase):
         sender.raw(one)
         self.assertEqual([each.payload for each in receiver.heard()], [b"x"])
 
-    def test_nobody_listens(self) -> None:
+    def test_mqtt5_reports_no_subscribers(self) -> None:
         """MQTT 5 says so to the publisher."""
         self.assertEqual(self.node.connected("a", V5).publish("t", b"x", 1), [(0x40, 1, 0x10)])
         self.assertEqual(self.node.connected("a", V3).publish("t", b"x", 1), [(0x40, 1, 0)])
@@ -110,7 +110,7 @@ class Publishing(SynchronousTestCase):
         (got,) = client.heard()
         self.assertEqual((got.qos, got.properties), (2, {wire.SUBSCRIPTION: [2, 300]}))
 
-    def test_no_local(self) -> None:
+    def test_no_local_skips_own_publications(self) -> None:
         """What a client has published itself is not sent for a subscription with No Local."""
         client = self.node.connected("a", V5)
         client.subscribe("t", options=4, number=1)
@@ -121,7 +121,7 @@ class Publishing(SynchronousTestCase):
         (got,) = client.publish("t", b"mine")
         self.assertEqual(got.properties, {wire.SUBSCRIPTION: [2]})
 
-    def test_on_a_websocket(self) -> None:
+    def test_packets_may_span_websocket_messages(self) -> None:
         """Packets may begin and end anywhere in binary messages; a text message closes the connection."""
         web = self.node.door.connect()
         web.feed(request_head("/mqtt", "mqtt"))
@@ -135,7 +135,7 @@ class Publishing(SynchronousTestCase):
         web.feed(client_frame(TEXT, b"\xc0\0"[1:], MASK))
         self.assertTrue(web.ended)
 
-    def test_as_all_get_it(self) -> None:
+    def test_qos0_event_is_encoded_once(self) -> None:
         """Events with QoS 0 are written once for all who get the same; who wants something of their own still does."""
         plain, other, new = self.node.connected("a"), self.node.connected("b"), self.node.connected("c", V5)
         web = self.node.door.connect()
@@ -245,7 +245,7 @@ class Publishing(SynchronousTestCase):
             ((_, found, _),) = sender.publish(topic, properties={wire.ALIAS: alias})
             self.assertEqual((found, sender.ended), (code, True))
 
-    def test_not_too_many_under_way(self) -> None:
+    def test_receive_maximum_limits_messages_in_flight(self) -> None:
         """No more messages are sent than the client takes without an acknowledgement; PUBREC is none. QoS 0 passes."""
         client = self.node.connected("a", V5, properties={wire.RECEIVE_MAX: 2})
         client.subscribe("t", options=2)
@@ -284,7 +284,7 @@ class Publishing(SynchronousTestCase):
         outbox.resumeProducing()
         self.assertEqual([each.payload[0] for each in client.heard()], [7, 8, 9, 10, 11])
 
-    def test_too_many_wait(self) -> None:
+    def test_too_many_queued_messages_disconnect_client(self) -> None:
         """A client that acknowledges nothing is sent away when too much waits for it; its session goes on."""
         self.node = MqttNode(waiting_max=3, in_flight_max=2)
         client = self.node.connected("a", clean=False)
@@ -298,7 +298,7 @@ class Publishing(SynchronousTestCase):
         welcome, *found = self.node.client("a", clean=False).heard()
         self.assertEqual((welcome, [each.payload for each in found]), ((0x20, 1, 0), [b"0", b"1"]))
 
-    def test_too_much_waits(self) -> None:
+    def test_too_many_queued_bytes_disconnect_client(self) -> None:
         """Likewise when it is much in bytes."""
         self.node = MqttNode(waiting_bytes_max=10, in_flight_max=1)
         client = self.node.connected("a")
@@ -309,7 +309,7 @@ class Publishing(SynchronousTestCase):
             self.node.core.pass_time(0.1)
             self.assertEqual(bool(client.ended), ended)
 
-    def test_many_subscriptions(self) -> None:
+    def test_system_topics_count_as_separate_subscriptions(self) -> None:
         """All topics of the server's own are one for the core, and count each."""
         self.node.core.hub.topics["$SYS"] = lambda session, wanted: None
         self.node.door.listener_context.limits = CoreLimits(subscriptions_max=2)
@@ -331,7 +331,7 @@ class Publishing(SynchronousTestCase):
         too_large.raw(b"\x30\xff\xff\x7f")
         self.assertEqual(too_large.heard()[0][:2], (0xE0, 0x95))
 
-    def test_other_protocols(self) -> None:
+    def test_channels_are_shared_with_native_clients(self) -> None:
         """Clients of relay's own protocol are in the same channels, with names, texts and JSON of their own."""
         client, native = self.node.connected("a"), self.node.core.guest("eve")
         client.subscribe("home/+/temp", options=1)
@@ -436,7 +436,7 @@ class LastValues(SynchronousTestCase):
         self.assertEqual([(each.payload, each.retain) for each in self.client.heard()], [(b"", False)])
         self.assertEqual(self.node.connected("b").subscribe("t"), [])
 
-    def test_when_sent(self) -> None:
+    def test_retain_handling_option_is_honoured(self) -> None:
         """Each time the filter is subscribed, only the first time, or never; as the subscriber wishes."""
         self.sender.publish("t", b"x", retain=True)
         for handling, counts in ((0, (1, 1)), (1, (1, 0)), (2, (0, 0))):
@@ -445,7 +445,7 @@ class LastValues(SynchronousTestCase):
             self.client.asked(unsubscribe(9, "t", level=V5))
         self.assertEqual(self.client.subscribe("$share/g/t"), [])
 
-    def test_as_published(self) -> None:
+    def test_retain_as_published_is_honoured(self) -> None:
         """The flag of a live message is off, unless the subscriber wants it as it was."""
         self.client.subscribe("t")
         other = self.node.connected("b", V5)
@@ -494,7 +494,7 @@ class Shared(SynchronousTestCase):
         sender.publish("t/x", b"x")
         self.assertEqual((len(one.heard()), len(two.heard())), (0, 1))
 
-    def test_member_leaves(self) -> None:
+    def test_leaving_members_messages_go_to_others(self) -> None:
         """What it has not acknowledged goes to another, but what was begun with QoS 2. Who has no room is passed by."""
         one = self.node.connected("1", V5, properties={wire.RECEIVE_MAX: 2})
         two = self.node.connected("2")
@@ -511,7 +511,7 @@ class Shared(SynchronousTestCase):
         found = [(each.payload, each.again) for each in two.heard()]
         self.assertEqual(found, [(b"0", False), (b"2", False), (b"3", False)])
 
-    def test_no_local(self) -> None:
+    def test_no_local_is_protocol_error(self) -> None:
         """It is a protocol error to ask for No Local."""
         client = self.node.connected("a", V5)
         self.assertEqual(client.asked(subscribe(1, "$share/g/t", options=4, level=V5))[0][:2], (0xE0, 0x82))
@@ -546,6 +546,6 @@ class System(SynchronousTestCase):
         self.node.core.pass_time(20)
         self.assertEqual(client.heard(), [])
 
-    def test_not_for_everybody(self) -> None:
+    def test_remote_clients_need_explicit_permission(self) -> None:
         """Who is not on this machine needs a permission that names it."""
         self.assertEqual(self.node.connected("a", V5).asked(subscribe(1, "$SYS/#", level=V5)), [(0x90, 1, 0x87)])

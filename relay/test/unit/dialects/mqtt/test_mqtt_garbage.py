@@ -97,7 +97,7 @@ class Parsing(SynchronousTestCase):
         st.integers(0, 1), LEVELS,
     )  # fmt: skip
     @runs(200)
-    def test_plain_publications(self, topic: str, payload: bytes, qos: int, level: int) -> None:
+    def test_publish_shortcut_matches_general_parser(self, topic: str, payload: bytes, qos: int, level: int) -> None:
         """They are read on a way of their own, and come to the same."""
         inbound = InboundPublishes(MqttSessionState(), Nowhere(), level, Mqtt(), True)
         data = publish(topic, payload, qos, 5, level=level)

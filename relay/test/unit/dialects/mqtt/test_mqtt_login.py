@@ -45,14 +45,14 @@ class Connecting(SynchronousTestCase):
             self.assertTrue(client.ended)
             self.assertTrue(client.transport.take().startswith(answer[:1] + b""), level)
 
-    def test_first_packet(self) -> None:
+    def test_first_packet_must_be_connect(self) -> None:
         """After a Network Connection is established, the first packet must be CONNECT: nothing is sent to others."""
         for data in (b"\xc0\0", b"\x30\x03\0\x01a", b"\x10\x06\0\x04MQXX", b"\x00"):
             client = MqttClient(self.node, V3)
             client.raw(data)
             self.assertEqual((client.heard(), client.ended), ([], True), data)
 
-    def test_client_ids(self) -> None:
+    def test_empty_client_id_is_assigned(self) -> None:
         """An empty one is replaced by one of relay's, which MQTT 5 hears of; 3.1.1 needs one for what lasts."""
         welcome = self.node.connected("", V5).welcome
         self.assertTrue(welcome[3][codec.ASSIGNED_ID].startswith("mqtt-"))
@@ -74,7 +74,7 @@ class Connecting(SynchronousTestCase):
         found = self.node.client("a", V5, user="ann", password=b"x").heard()
         self.assertEqual(found, [(0x20, 0, 0x86, {codec.REASON: "wrong user or password"})])
 
-    def test_all_at_once(self) -> None:
+    def test_packets_may_precede_connack(self) -> None:
         """A client need not wait for CONNACK: what it sends is handled in order."""
         client = MqttClient(self.node, V3)
         found = client.asked(connect("a"), subscribe(1, "t"), publish("t", b"hi"), b"\xc0\0")
@@ -101,14 +101,14 @@ class Connecting(SynchronousTestCase):
         ])  # fmt: skip
         self.assertEqual(client.asked(publish("old", b"2", 2, 6, again=True)), [(0x50, 6, 0)])
 
-    def test_taken_over(self) -> None:
+    def test_same_client_id_takes_over_connection(self) -> None:
         """A client id is one connection's: the older one hears so, and ends."""
         one = self.node.connected("a", V5)
         self.node.connected("a", V5)
         self.assertEqual(one.heard()[0][:2], (0xE0, 0x8E))
         self.assertTrue(one.ended)
 
-    def test_keep_alive(self) -> None:
+    def test_keep_alive_expires_after_one_and_a_half_periods(self) -> None:
         """A client is lost after one and a half keep alives of silence, and not before; without one never."""
         quick, slow, never = (
             self.node.connected(name, V5, keep_alive=seconds) for name, seconds in (("a", 10), ("b", 100), ("c", 0))
@@ -184,7 +184,7 @@ class Authenticating(SynchronousTestCase):
         _, refused, _ = self.scram("pen")
         self.assertEqual(refused[:3], (0x20, 0, 0x86))
 
-    def test_new_token(self) -> None:
+    def test_reauthentication_needs_same_user(self) -> None:
         """A client goes on with another token of the same user; with any other its connection ends."""
         method = {codec.METHOD: "relay-token", codec.DATA: b"good"}
         client = self.node.connected("a", V5, properties=method)

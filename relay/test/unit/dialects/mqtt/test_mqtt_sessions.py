@@ -18,7 +18,7 @@ class Sessions(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
 
-    def test_clean_or_not(self) -> None:
+    def test_clean_start_decides_session_present(self) -> None:
         """Session Present says whether there was one. Without clean start it goes on, subscriptions and all."""
         lasting = {codec.SESSION_EXPIRY: 100}
         for level, more in ((V3, {}), (V5, {"properties": lasting})):
@@ -39,7 +39,7 @@ class Sessions(SynchronousTestCase):
             self.assertEqual(self.node.connected("a", level, clean=False, **more).welcome[1], 0)
             self.node.connected("a", level, clean=True).lose()
 
-    def test_sent_again(self) -> None:
+    def test_unacknowledged_packets_are_resent(self) -> None:
         """On a new connection unacknowledged PUBLISH packets come again with their packet ids and DUP, and PUBREL."""
         client = self.node.connected("a", clean=False)
         client.subscribe("t", options=2)
@@ -62,7 +62,7 @@ class Sessions(SynchronousTestCase):
         client.lose()
         self.assertEqual(len(self.node.client("a", clean=False).heard()), 1)
 
-    def test_finished_all_the_same(self) -> None:
+    def test_in_flight_messages_outlive_subscription_changes(self) -> None:
         """What is under way is finished, whatever the client subscribes to meanwhile."""
         client = self.node.connected("a", clean=False)
         client.subscribe("t", options=2)
@@ -78,7 +78,7 @@ class Sessions(SynchronousTestCase):
         client.lose()
         self.assertEqual(self.node.client("a", clean=False).heard(), [(0x20, 1, 0)])
 
-    def test_exactly_once_over_connections(self) -> None:
+    def test_qos2_ids_survive_reconnect(self) -> None:
         """Packet ids of QoS 2 that were taken and not released are known on the next connection."""
         receiver = self.node.connected("r")
         receiver.subscribe("t")
@@ -123,7 +123,7 @@ class Sessions(SynchronousTestCase):
         (last,) = receiver.asked(ack(0x40, found.id))
         self.assertEqual(last.payload, b"on time")
 
-    def test_much_while_away(self) -> None:
+    def test_large_offline_backlog_is_delivered(self) -> None:
         """All of it comes, also when it is more than may wait for one who is there."""
         self.node = MqttNode(waiting_max=3, in_flight_max=2)
         self.node.connected("a", clean=False).subscribe("t", options=1)
@@ -139,7 +139,7 @@ class Sessions(SynchronousTestCase):
             found = client.asked(*(ack(0x40, each.id) for each in found))
         self.assertEqual(got, list(range(20)))
 
-    def test_too_much_while_away(self) -> None:
+    def test_unstored_session_drops_oldest_messages(self) -> None:
         """A session that waits only shortly, and is not stored, keeps as much as others; beyond it the oldest messages
         are dropped, and neither the session nor its subscriptions."""
         config = msgspec.structs.replace(CONFIG, stored_sessions=StoredSessions(session_bytes_max=2_000_000))
@@ -157,7 +157,7 @@ class Sessions(SynchronousTestCase):
             self.assertEqual([int(each.payload.rstrip(b"\0")) for each in found], list(range(first, count)))
             self.node.connected("a", V5).raw(b"\xe0\0")
 
-    def test_too_much_at_once(self) -> None:
+    def test_overload_is_refused_or_retried_by_version(self) -> None:
         """What the core cannot take now is refused in MQTT 5; in 3.1.1 it comes again, and is not lost."""
         hub = self.node.core.hub
         limits = msgspec.structs.replace(hub.config.limits, held_frames_max=1)
@@ -179,7 +179,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(sender.asked(publish("t", b"", 1, 3, again=True)), [(0x40, 3, 0)])
         self.assertEqual(len(receiver.heard()), 1)
 
-    def test_how_long(self) -> None:
+    def test_session_expiry_interval_is_honoured(self) -> None:
         """A session ends when the client has been away for as long as it said; MQTT 5 may change that as it leaves."""
         node = MqttNode(session_s_max=50)
         client = node.connected("a", V5, clean=False, properties={codec.SESSION_EXPIRY: 100})
@@ -237,7 +237,7 @@ class Limits(SynchronousTestCase):
 class Restarts(SynchronousTestCase):
     """A node that ends without a word, and comes back."""
 
-    def test_nothing_lost_nothing_twice(self) -> None:
+    def test_sessions_survive_restart_without_loss_or_duplicates(self) -> None:
         """Sessions go on as after a lost connection: subscriptions, what is under way both ways, what waits."""
         disk = Disk()
         node = MqttNode(disk)
@@ -271,7 +271,7 @@ class Restarts(SynchronousTestCase):
         self.assertEqual([each.payload for each in found[2:]], [b"away", b"taken", b"after", b"shared"])
         self.assertEqual({each.again for each in found[2:]}, {False})
 
-    def test_nothing_heard_before(self) -> None:
+    def test_nothing_is_sent_before_it_is_stored(self) -> None:
         """What a client hears is on the disk: else it would not send it again after a crash."""
         disk = Disk()
         node = MqttNode(disk)
@@ -284,7 +284,7 @@ class Restarts(SynchronousTestCase):
         self.assertEqual(sender.heard(), [(0x40, sender.id, 0)])
         self.assertEqual([each.payload for each in receiver.heard()], [b"x"])
 
-    def test_too_long_away(self) -> None:
+    def test_session_expires_while_node_is_down(self) -> None:
         """The time that a session waits for its client goes on while the node is down."""
         disk = Disk()
         lasting = {"clean": False, "properties": {codec.SESSION_EXPIRY: 1000}}

@@ -18,32 +18,32 @@ ACKNOWLEDGED = {"acknowledge": True}
 
 FEATURES = {
     "broker": {
-        "event_history": "test_wamp_session_procedures.Kept.test_history",
-        "event_retention": "test_wamp_session_procedures.Kept.test_retained",
-        "pattern_based_subscription": "test_wamp_patterns.Topics.test_each_subscription",
-        "payload_passthru_mode": "test_wamp_parts.SealedPayloads.test_passed_through",
-        "payload_transparency": "test_wamp_parts.SealedPayloads.test_encrypted",
-        "publisher_exclusion": "test_wamp.Events.test_events",
-        "publisher_identification": "test_wamp.Events.test_disclosed",
-        "session_meta_api": "test_wamp_meta.Meta.test_who_comes_and_goes",
-        "subscriber_blackwhite_listing": "test_wamp.Events.test_whom",
-        "subscription_meta_api": "test_wamp_meta.Told.test_subscriptions",
-        "subscription_revocation": "test_wamp_meta.Told.test_taken_away",
+        "event_history": "test_wamp_session_procedures.Kept.test_history_is_paged_by_publication",
+        "event_retention": "test_wamp_session_procedures.Kept.test_retained_event_follows_subscribed",
+        "pattern_based_subscription": "test_wamp_patterns.Topics.test_each_matching_subscription_gets_event",
+        "payload_passthru_mode": "test_wamp_parts.SealedPayloads.test_passthru_payload_is_forwarded",
+        "payload_transparency": "test_wamp_parts.SealedPayloads.test_autobahn_encrypted_payload_is_forwarded",
+        "publisher_exclusion": "test_wamp.Events.test_events_share_one_id_and_skip_publisher",
+        "publisher_identification": "test_wamp.Events.test_publisher_is_disclosed_on_request",
+        "session_meta_api": "test_wamp_meta.Meta.test_session_joins_and_leaves_are_published",
+        "subscriber_blackwhite_listing": "test_wamp.Events.test_exclude_and_eligible_select_receivers",
+        "subscription_meta_api": "test_wamp_meta.Told.test_subscription_meta_events_are_published",
+        "subscription_revocation": "test_wamp_meta.Told.test_forced_removal_notifies_clients",
     },
     "dealer": {
-        "call_canceling": "test_wamp.Calls.test_cancel",
-        "call_timeout": "test_wamp.Calls.test_time_is_up",
-        "caller_identification": "test_wamp.Calls.test_results",
-        "pattern_based_registration": "test_wamp_patterns.Procedures.test_the_narrowest",
-        "payload_passthru_mode": "test_wamp_parts.SealedPayloads.test_passed_through",
-        "payload_transparency": "test_wamp_parts.SealedPayloads.test_encrypted",
-        "progressive_call_invocations": "test_wamp_parts.Parts.test_one_invocation",
-        "progressive_call_results": "test_wamp.Calls.test_progress",
-        "registration_meta_api": "test_wamp_meta.Told.test_registrations",
-        "registration_revocation": "test_wamp_patterns.Procedures.test_taken_over",
-        "session_meta_api": "test_wamp_meta.Meta.test_kill",
-        "shared_registration": "test_wamp_patterns.Procedures.test_shared",
-        "testament_meta_api": "test_wamp_session_procedures.Testaments.test_scopes",
+        "call_canceling": "test_wamp.Calls.test_cancel_interrupts_callee",
+        "call_timeout": "test_wamp.Calls.test_call_times_out_in_milliseconds",
+        "caller_identification": "test_wamp.Calls.test_results_reach_caller",
+        "pattern_based_registration": "test_wamp_patterns.Procedures.test_narrowest_registration_wins",
+        "payload_passthru_mode": "test_wamp_parts.SealedPayloads.test_passthru_payload_is_forwarded",
+        "payload_transparency": "test_wamp_parts.SealedPayloads.test_autobahn_encrypted_payload_is_forwarded",
+        "progressive_call_invocations": "test_wamp_parts.Parts.test_parts_share_one_invocation",
+        "progressive_call_results": "test_wamp.Calls.test_progress_reaches_only_callers_that_accept_it",
+        "registration_meta_api": "test_wamp_meta.Told.test_registration_meta_events_are_published",
+        "registration_revocation": "test_wamp_patterns.Procedures.test_forced_registration_replaces_callee",
+        "session_meta_api": "test_wamp_meta.Meta.test_kill_needs_permission_and_spares_caller",
+        "shared_registration": "test_wamp_patterns.Procedures.test_shared_registration_uses_first_callees_policy",
+        "testament_meta_api": "test_wamp_session_procedures.Testaments.test_testaments_are_published_unless_flushed",
     },
 }
 """What the welcome announces, and the test that shows it."""
@@ -109,7 +109,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(client.closed, 1000)
         self.assertEqual(self.node.core.hub.sessions, {})
 
-    def test_sent_away(self) -> None:
+    def test_client_that_should_reconnect_gets_no_goodbye(self) -> None:
         """Who should come back is told nothing, as clients never do after a GOODBYE."""
         for reason, said, code in (
             (kinds.KICKED, [[6, {"message": "x"}, "wamp.close.killed"]], 1000),
@@ -143,7 +143,7 @@ class Events(SynchronousTestCase):
         self.node = WampNode()
         self.one, self.two = self.node.client(), self.node.client()
 
-    def test_events(self) -> None:
+    def test_events_share_one_id_and_skip_publisher(self) -> None:
         """One id for all; not to the publisher, unless it wants to, and then after the answer."""
         third = self.node.client()
         id_ = self.one.subscribe("com.x")
@@ -157,7 +157,7 @@ class Events(SynchronousTestCase):
         answer, event = self.one.heard()
         self.assertEqual((answer[:2], event[2:]), ([17, 9], [answer[2], {}, ["me"]]))
 
-    def test_written_once(self) -> None:
+    def test_event_is_encoded_once_for_plain_subscribers(self) -> None:
         """For all who have no pattern; who has one, or waits for the answer to an event of its own, gets them in order,
         and then as the others again."""
         id_ = self.one.subscribe("x")
@@ -179,7 +179,7 @@ class Events(SynchronousTestCase):
         self.one.ask(34, id_)
         self.assertEqual(machine.ready, {})
 
-    def test_whom(self) -> None:
+    def test_exclude_and_eligible_select_receivers(self) -> None:
         """Who is excluded, who is eligible; exclusion counts more, and an empty list is nobody."""
         self.one.subscribe("x")
         self.two.subscribe("x")
@@ -193,7 +193,7 @@ class Events(SynchronousTestCase):
             publisher.say(16, 1, options, "x")
             self.assertEqual([len(each.heard()) for each in (self.one, self.two)], wanted, options)
 
-    def test_disclosed(self) -> None:
+    def test_publisher_is_disclosed_on_request(self) -> None:
         """The publisher, only when it wants to be."""
         id_ = self.one.subscribe("x")
         self.two.say(16, 1, {"disclose_me": True}, "x")
@@ -239,7 +239,7 @@ class Events(SynchronousTestCase):
             self.assertEqual(native.answer(seq).kind, kinds.ERROR)
             self.assertEqual(self.one.heard(), [])
 
-    def test_costs_the_others_nothing(self) -> None:
+    def test_unencodable_message_reaches_other_protocols(self) -> None:
         """What has no form for WAMP reaches everybody else, and what a history has is answered as stored."""
         core = self.node.core
         native, first, last = (core.guest(name) for name in ("eve", "ann", "bob"))
@@ -266,7 +266,7 @@ class Calls(SynchronousTestCase):
         self.node = WampNode()
         self.callee, self.caller = self.node.client(), self.node.client(agent="test")
 
-    def test_results(self) -> None:
+    def test_results_reach_caller(self) -> None:
         """With and without args; from the same session, too."""
         id_ = self.callee.register("com.p")
         self.caller.say(48, 5, {}, "com.p", [1], {"a": 2})
@@ -280,7 +280,7 @@ class Calls(SynchronousTestCase):
         self.callee.say(70, 2)
         self.assertEqual(self.callee.heard(), [[50, 7, {}]])
 
-    def test_progress(self) -> None:
+    def test_progress_reaches_only_callers_that_accept_it(self) -> None:
         """Only to callers who take it."""
         id_ = self.callee.register("p")
         for options, wanted in (({"receive_progress": True}, [[50, 1, {"progress": True}, [0]]]), ({}, [])):
@@ -315,7 +315,7 @@ class Calls(SynchronousTestCase):
             native.send(kinds.ERROR, "", body, seq=asked.seq, error=error)
             self.assertEqual(self.caller.heard(), [[8, 48, 9, {}, *wanted]])
 
-    def test_cancel(self) -> None:
+    def test_cancel_interrupts_callee(self) -> None:
         """The callee is interrupted; autobahn-js, which forgets such a call, hears nothing of it."""
         self.callee.register("p")
         features = {"callee": {"features": {"progressive_call_results": True}}}
@@ -332,7 +332,7 @@ class Calls(SynchronousTestCase):
             caller.say(49, 3, {})
             self.assertEqual((caller.heard(), caller.closed), ([], 0))
 
-    def test_time_is_up(self) -> None:
+    def test_call_times_out_in_milliseconds(self) -> None:
         """In milliseconds; without it a call may take as long as calls may."""
         self.callee.register("p")
         self.caller.say(48, 1, {"timeout": 500}, "p")
@@ -368,7 +368,7 @@ class Calls(SynchronousTestCase):
         self.assertEqual((self.callee.heard(), other.heard()), ([], []))
         self.assertEqual([each.asked_bytes for each in self.node.core.hub.sessions.values()], [0, 0, 0])
 
-    def test_short_timeout(self) -> None:
+    def test_suspiciously_short_timeout_is_logged(self) -> None:
         """The log tells of one that may mean seconds, once, and not where seconds are meant."""
         said: list[dict[str, Any]] = []
         observer: Any = said.append
@@ -381,7 +381,7 @@ class Calls(SynchronousTestCase):
             (warning,) = (formatEvent(each) for each in said if each.get("log_level") == LogLevel.warn)
             self.assertIn("a timeout of 5 ms", warning)
 
-    def test_as_configured(self) -> None:
+    def test_timeout_unit_and_cancel_reply_are_configurable(self) -> None:
         """Time-outs in seconds; who cancels is always answered, or never."""
         for settings, said in (
             (Wamp(timeout_unit="s", cancel_error="always"), 1), (Wamp(timeout_unit="s", cancel_error="never"), 0),

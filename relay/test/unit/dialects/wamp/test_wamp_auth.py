@@ -138,7 +138,7 @@ class Signing(SynchronousTestCase):
             extra = {"scram_server_signature": base64.b64encode(server).decode()}
             self.assertEqual(found, ("bob", extra) if right else "wamp.error.authentication_failed")
 
-    def test_configured_wrong(self) -> None:
+    def test_invalid_configuration_aborts_startup(self) -> None:
         """Said at the start."""
         for user in (WampUser(name="x"), WampUser(name="x", scram="scrypt$1"), WampUser(name="x\n", secret="y")):
             with self.assertRaises(ConfigError):

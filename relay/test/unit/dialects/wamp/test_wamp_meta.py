@@ -35,7 +35,7 @@ class Meta(SynchronousTestCase):
         self.assertEqual(self.asked("session.get"), "wamp.error.invalid_argument")
         self.assertEqual(self.asked("session.nonsense"), "wamp.error.no_such_procedure")
 
-    def test_kill(self) -> None:
+    def test_kill_needs_permission_and_spares_caller(self) -> None:
         """Only with a permission that says so, and never oneself."""
         self.assertEqual(self.asked("session.kill", self.two.session), "wamp.error.not_authorized")
         self.node.core.permit = msgspec.structs.replace(EVERYTHING, call=("**", "wamp.**"))
@@ -45,7 +45,7 @@ class Meta(SynchronousTestCase):
         self.assertEqual(self.asked("session.kill", self.one.session), 0)
         self.assertEqual(self.asked("session.kill_all"), 1)
 
-    def test_who_comes_and_goes(self) -> None:
+    def test_session_joins_and_leaves_are_published(self) -> None:
         """Of all protocols, to who subscribes, in its realm."""
         joined, left = self.one.subscribe("wamp.session.on_join"), self.one.subscribe("wamp.session.on_leave")
         third = self.node.client()
@@ -63,7 +63,7 @@ class Meta(SynchronousTestCase):
         self.node.client()
         self.assertEqual(self.two.ask(32, {}, "wamp.session.nonsense")[4], "wamp.error.not_authorized")
 
-    def test_registrations_and_subscriptions(self) -> None:
+    def test_meta_api_uses_clients_ids(self) -> None:
         """By the ids that the clients have."""
         native = self.node.core.guest("eve")
         native.send(kinds.REGISTER, "n")
@@ -121,11 +121,11 @@ class Told(SynchronousTestCase):
         self.two.transport.lose()
         self.assertEqual([each[0] for each in heard()], [words[1], "on_delete"])
 
-    def test_subscriptions(self) -> None:
+    def test_subscription_meta_events_are_published(self) -> None:
         """Of topics."""
         self.check("subscription", ("on_subscribe", "on_unsubscribe"), 32, 34)
 
-    def test_registrations(self) -> None:
+    def test_registration_meta_events_are_published(self) -> None:
         """Of procedures."""
         self.check("registration", ("on_register", "on_unregister"), 64, 66)
 
@@ -142,7 +142,7 @@ class Told(SynchronousTestCase):
         self.two.subscribe("y")
         self.assertEqual((self.one.heard(), self.node.core.hub.watch), ([], None))
 
-    def test_taken_away(self) -> None:
+    def test_forced_removal_notifies_clients(self) -> None:
         """By who may; clients who know it are told, and the others keep what they have of the same name."""
         features = {"subscription_revocation": True, "registration_revocation": True}
         able = {"callee": {"features": features}, "subscriber": {"features": features}}

@@ -29,7 +29,7 @@ class Parts(SynchronousTestCase):
         self.callee, self.caller = self.node.client(PARTS), self.node.client(agent="test")
         self.registration = self.callee.register("p", match="prefix")
 
-    def test_one_invocation(self) -> None:
+    def test_parts_share_one_invocation(self) -> None:
         """All parts have the number of the first, and go to its callee; results may come between them."""
         self.caller.say(48, 7, {"progress": True, "receive_progress": True}, "p.x", [1])
         ((_, request, _, details, args),) = self.callee.heard()
@@ -59,7 +59,7 @@ class Parts(SynchronousTestCase):
         self.caller.say(49, 8, {})
         self.assertEqual([each[0] for each in self.callee.heard()], [68, 69])
 
-    def test_who_cannot(self) -> None:
+    def test_unsupporting_callee_gets_no_parts(self) -> None:
         """A callee that does not say it can; one of relay's own; the node."""
         plain, native = self.node.client(), self.node.core.guest("eve")
         plain.register("plain")
@@ -123,10 +123,10 @@ class SealedPayloads(SynchronousTestCase):
             callee.say(70, callee.heard()[0][1], options, payload)
             self.assertEqual(self.clients["none"].heard()[0][4], "wamp.error.feature_not_supported")
 
-    def test_passed_through(self) -> None:
+    def test_passthru_payload_is_forwarded(self) -> None:
         """As WAMP has it: one binary in a list."""
         self.check(PASSED, [SEALED], "payload_passthru_mode")
 
-    def test_encrypted(self) -> None:
+    def test_autobahn_encrypted_payload_is_forwarded(self) -> None:
         """As autobahn-python has it: the binary stands for the list."""
         self.check(ENCRYPTED, SEALED, "payload_transparency")

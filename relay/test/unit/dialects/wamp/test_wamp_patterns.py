@@ -41,7 +41,7 @@ class Topics(SynchronousTestCase):
             self.assertEqual(self.topics("a", "a.b", "a.b.c", "a.x.c", "b.b.c", "a.b.c.d"), wanted, pattern)
             self.one.ask(34, id_)
 
-    def test_each_subscription(self) -> None:
+    def test_each_matching_subscription_gets_event(self) -> None:
         """An event for each, all with one id; what others share in the core stays when one goes."""
         ids = [
             self.one.subscribe("a.b"), self.one.subscribe("a.", match="prefix"),
@@ -86,7 +86,7 @@ class Procedures(SynchronousTestCase):
         self.node = WampNode()
         self.caller = self.node.client(agent="test")
 
-    def test_the_narrowest(self) -> None:
+    def test_narrowest_registration_wins(self) -> None:
         """Exact, the longest prefix, the wildcard with the first literal."""
         offers = [
             ("a1.b2.c3.d4.e55", "exact"), ("a1.b2.c3", "prefix"), ("a1.b2.c3.d4", "prefix"),
@@ -112,7 +112,7 @@ class Procedures(SynchronousTestCase):
             answer = self.caller.ask(48, {}, "a2.b2.c2.d2.e2")
             self.assertEqual(answer[4], "wamp.error.no_such_procedure")
 
-    def test_prefixes_apart(self) -> None:
+    def test_similar_prefixes_are_separate_procedures(self) -> None:
         """Two with the same whole components are two procedures; each goes alone."""
         one, two = self.node.client(), self.node.client()
         first, _ = one.register("a.fo", match="prefix"), two.register("a.ba", match="prefix")
@@ -122,7 +122,7 @@ class Procedures(SynchronousTestCase):
         self.caller.say(48, 7, {}, "a.bar")
         self.assertEqual([each[0] for each in two.heard()], [68])
 
-    def test_shared(self) -> None:
+    def test_shared_registration_uses_first_callees_policy(self) -> None:
         """By the policy of the first callee; the same session twice has one registration."""
         for policy, wanted in (("first", [0, 0, 0]), ("last", [2, 2, 2]), ("roundrobin", [1, 2, 0])):
             callees = [self.node.client() for _ in range(3)]
@@ -156,7 +156,7 @@ class Procedures(SynchronousTestCase):
         self.caller.say(48, 6, {}, "p")
         self.assertEqual([len(each.heard()) for each in callees], [0, 1])
 
-    def test_taken_over(self) -> None:
+    def test_forced_registration_replaces_callee(self) -> None:
         """By force: the old callee hears so, if it can; one of relay's own clients keeps what it provides."""
         able = {"callee": {"features": {"registration_revocation": True}}}
         for match in ("exact", "prefix"):

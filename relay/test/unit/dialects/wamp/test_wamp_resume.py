@@ -53,7 +53,7 @@ class Resuming(SynchronousTestCase):
         again.transport.lose()
         self.assertEqual(len(self.again().heard_first), 1)
 
-    def test_answers_once(self) -> None:
+    def test_replies_and_calls_are_not_repeated(self) -> None:
         """An answer, or a call, that comes twice would be a violation."""
         self.one.register("p")
         self.one.say(48, 5, {}, "wamp.session.count")
@@ -63,7 +63,7 @@ class Resuming(SynchronousTestCase):
         self.assertEqual(self.two.heard()[0][4], "wamp.error.canceled")
         self.assertEqual(self.again().heard_first[1:], [])
 
-    def test_not_his(self) -> None:
+    def test_invalid_resume_token_starts_new_session(self) -> None:
         """A wrong token, or one that is over, begins a session of its own."""
         self.one.transport.lose()
         for changed in ({"resume-token": "x:y"}, {"resume-session": 1}, {"resumable": False}):

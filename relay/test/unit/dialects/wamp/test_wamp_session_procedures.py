@@ -15,7 +15,7 @@ class Kept(SynchronousTestCase):
         self.node = WampNode()
         self.one, self.two = self.node.client(), self.node.client()
 
-    def test_retained(self) -> None:
+    def test_retained_event_follows_subscribed(self) -> None:
         """The last value comes right behind SUBSCRIBED, to who wants it."""
         self.two.ask(16, {"acknowledge": True, "retain": True}, "kept.x", [1])
         _, _, publication = self.two.ask(16, {"acknowledge": True, "retain": True}, "kept.x", [2])
@@ -25,7 +25,7 @@ class Kept(SynchronousTestCase):
         self.assertEqual(event, [36, id_, publication, {"retained": True}, [2]])
         self.assertEqual(self.node.client().ask(32, {}, "kept.x")[0], 33)
 
-    def test_retained_by_pattern(self) -> None:
+    def test_pattern_gets_retained_events(self) -> None:
         """Those of channels without history, too, and of all that the pattern means."""
         for topic in ("pos.a1.x", "pos.a2.x", "pos.a2.y"):
             self.two.ask(16, {"acknowledge": True, "retain": True}, topic, [topic])
@@ -40,7 +40,7 @@ class Kept(SynchronousTestCase):
             self.assertEqual(sorted(event[4][0] for event in events), wanted, pattern)
             self.assertTrue(all(event[3]["retained"] for event in events))
 
-    def test_history(self) -> None:
+    def test_history_is_paged_by_publication(self) -> None:
         """Pages by publication, from the oldest on or backwards; the ids are those that the events had."""
         id_ = self.one.subscribe("kept.x")
         plain = self.one.subscribe("plain")
@@ -67,7 +67,7 @@ class Kept(SynchronousTestCase):
             answer = self.one.ask(48, {}, "wamp.subscription.get_events", wrong)
             self.assertEqual(answer[4], f"wamp.error.{error}")
 
-    def test_history_by_time(self) -> None:
+    def test_history_is_selected_by_time(self) -> None:
         """Of a topic of a pattern, too."""
         id_ = self.one.subscribe("kept.", match="prefix")
         for number in range(4):
@@ -98,7 +98,7 @@ class Kept(SynchronousTestCase):
 class Testaments(SynchronousTestCase):
     """Published when their client is gone."""
 
-    def test_scopes(self) -> None:
+    def test_testaments_are_published_unless_flushed(self) -> None:
         """Also after a GOODBYE; not what was flushed, nor more than may be."""
         node = WampNode()
         watcher = node.client()

@@ -68,7 +68,7 @@ class RawSockets(SynchronousTestCase):
         self.node.core.pass_time(300)
         self.assertEqual((self.said(transport), transport.ended), (b"", ""))
 
-    def test_too_large(self) -> None:
+    def test_message_size_limits_apply_both_ways(self) -> None:
         """What the client does not take is not sent; its caller hears so. What it may not send ends the connection."""
         transport = self.connect(bytes.fromhex("7f110000") + frame(HELLO))
         self.said(transport)
@@ -87,7 +87,7 @@ class RawSockets(SynchronousTestCase):
 
     @given(st.lists(st.integers(1, 40), max_size=20))
     @runs(100)
-    def test_any_pieces(self, sizes: list[int]) -> None:
+    def test_replies_are_independent_of_chunking(self, sizes: list[int]) -> None:
         """However the bytes come, the answers are the same."""
         whole = SHAKE + frame(HELLO) + frame(b'[32,1,{},"x"]') + frame(b"ab", 1) + frame(b'[34,2,1]')
         node = WampNode()

@@ -71,7 +71,7 @@ class SnapshotTests(unittest.TestCase):
         self.assertEqual(store.newest(7), (info, []))
         self.assertEqual(info.as_raft(b"x"), Snapshot(b"x", index, 2, MEMBERS))
 
-    def test_real_files(self):
+    def test_round_trip_on_real_disk(self):
         """The same on the machine's own disk."""
         directory = self.mktemp()
         store = SnapshotStore(OsFileSystem(), directory, on_fatal=die)
@@ -83,7 +83,7 @@ class SnapshotTests(unittest.TestCase):
         self.assertEqual(again.newest(7), (info, []))
         self.assertEqual(list(again.read(info.id)), chunks)
 
-    def test_two_are_kept(self):
+    def test_newest_two_snapshots_are_kept(self):
         """The newest two of each group stay; the log may be compacted up to the older one."""
         for index in (10, 20, 30):
             self.assertEqual(self.store.oldest_kept(7), {10: 0, 20: 0, 30: 10}[index])
@@ -95,7 +95,7 @@ class SnapshotTests(unittest.TestCase):
         self.store.remove_group(7)
         self.assertEqual((self.store.kept(7), len(self.store.kept(8))), ([], 1))
 
-    def test_not_there_before_commit(self):
+    def test_uncommitted_snapshot_is_invisible(self):
         """A snapshot that is being written, or was given up, is none; what a stop left behind is removed."""
         writer = self.store.create(7, 10, 1, MEMBERS)
         writer.write(b"chunk")
@@ -109,7 +109,7 @@ class SnapshotTests(unittest.TestCase):
         self.assertEqual(self.files.list(DIRECTORY), [])
         self.assertRaises(LogStopped, writer.write, b"more")
 
-    def test_two_writers_of_one(self):
+    def test_concurrent_writers_of_one_snapshot_both_finish(self):
         """One that is taken while the same one is received: both become whole, and giving one up leaves the other."""
         taken, received, another = (self.store.create(7, 10, 2, MEMBERS) for _ in range(3))
         for writer in (taken, received, another):
@@ -122,7 +122,7 @@ class SnapshotTests(unittest.TestCase):
         self.assertEqual(self.store.verify(SnapshotId(7, 10, 2)).length, 14)
         self.assertEqual(self.files.list(DIRECTORY), [SnapshotId(7, 10, 2).file_name])
 
-    def test_order_of_commit(self):
+    def test_commit_syncs_before_removing_older_snapshot(self):
         """Synced, renamed, and then the directory synced; only then an older one is removed."""
         for index in (10, 20):
             stored(self.store, index, [b"a"])
@@ -146,7 +146,7 @@ class SnapshotTests(unittest.TestCase):
         opened(self.files)
         self.assertEqual([call for call, _ in self.files.calls], ["list", "sync_directory"])
 
-    def test_limits(self):
+    def test_chunk_and_configuration_sizes_are_limited(self):
         """Chunks of none or too many bytes, and a configuration that is too large."""
         writer = self.store.create(7, 10, 1, MEMBERS)
         self.assertRaises(ValueError, writer.write, b"")
@@ -178,7 +178,7 @@ class DamageTests(unittest.TestCase):
         found, errors = opened(twin).newest(7)
         return found, errors, twin.list(DIRECTORY)
 
-    def test_every_bit(self):
+    def test_any_flipped_bit_falls_back_to_previous(self):
         """Any wrong bit is noticed, the damaged file is set aside, and the snapshot before it is found."""
         for bit in range(len(self.content) * 8):
             content = bytearray(self.content)
@@ -187,20 +187,20 @@ class DamageTests(unittest.TestCase):
             self.assertEqual((found, len(errors), errors[0].path), (self.old, 1, self.path), bit)
             self.assertIn(self.new.id.file_name + ".damaged", names)
 
-    def test_every_length(self):
+    def test_wrong_file_length_is_detected(self):
         """So is a file that is too short or too long."""
         for length in range(len(self.content)):
             self.assertEqual(self.damaged(self.content[:length])[0], self.old, length)
         self.assertEqual(self.damaged(self.content + b"\0")[0], self.old)
 
-    def test_under_another_name(self):
+    def test_renamed_file_is_rejected(self):
         """A file that was given the name of another snapshot is not it."""
         self.files.rename(self.path, f"{DIRECTORY}/{SnapshotId(7, 30, 2).file_name}")
         found, errors = self.store.newest(7)
         self.assertEqual(found, self.old)
         self.assertIn("the name of another snapshot", str(errors[0]))
 
-    def test_full_disk(self):
+    def test_full_disk_fails_snapshot_cleanly(self):
         """Without room the snapshot fails, temporarily, and leaves nothing behind."""
         self.files.capacity_bytes = 2000
         writer = self.store.create(7, 30, 2, MEMBERS)
@@ -211,7 +211,7 @@ class DamageTests(unittest.TestCase):
         self.assertEqual(len(self.files.list(DIRECTORY)), 2)
         self.assertEqual(self.store.newest(7), (self.new, []))
 
-    def test_failing_sync(self):
+    def test_failed_sync_is_fatal(self):
         """An error of syncing the file, the name or the directory is fatal."""
         for failing in ("sync", "rename", "sync_directory", "unlink"):
             files = self.files.copy()
@@ -225,7 +225,7 @@ class DamageTests(unittest.TestCase):
             files.on_call = fail
             self.assertRaises(Died, writer.commit)
 
-    def test_killed_then_without_power(self):
+    def test_recovered_snapshot_survives_power_cut(self):
         """What a start has shown after the process was killed at any point is there after a loss of power, too: the
         log may have let go of entries for it."""
         for calls in range(12):
@@ -243,7 +243,7 @@ class DamageTests(unittest.TestCase):
                 self.assertEqual(files.list(DIRECTORY), names)
                 self.assertEqual(opened(files).newest(7), shown)
 
-    def test_crash_at_every_call(self):
+    def test_any_crash_leaves_two_snapshots(self):
         """Wherever power fails, two whole snapshots are there: the two before, or the new one and the one before."""
         for calls in range(12):
             for seed in range(8):

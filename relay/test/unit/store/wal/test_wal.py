@@ -67,7 +67,7 @@ class FormatTests(unittest.TestCase):
 
     @few
     @given(st.binary(max_size=60), st.data())
-    def test_flipped_bit(self, payload, data):
+    def test_flipped_bit_invalidates_record(self, payload, data):
         """A record with one wrong bit is none."""
         encoded = bytearray(encode_record(1, 0, RecordType.ENTRY, 1, 2, 3, payload))
         bit = data.draw(st.integers(0, len(encoded) * 8 - 1))
@@ -81,7 +81,7 @@ class FormatTests(unittest.TestCase):
         found = decode_record(data, 0, salt)
         self.assertTrue(found is None or isinstance(found, str))
 
-    def test_reference_bytes(self):
+    def test_bytes_match_documentation(self):
         """The bytes that the documentation shows."""
         salt = 0x1122334455667788
         shown = [
@@ -102,7 +102,7 @@ class FormatTests(unittest.TestCase):
 
     @few
     @given(u64, st.lists(st.tuples(st.integers(0, 2), u64, u64, st.binary(max_size=40))), st.booleans())
-    def test_entries_encoded_together(self, salt, rows, copies):
+    def test_batch_encoding_matches_single_entries(self, salt, rows, copies):
         """The loop for many entries writes what encoding each of them writes."""
         batch = [Entry(*row) for row in rows]
         shift = RecordType.ENTRY + (COPY_OF_ENTRY if copies else 0)
@@ -119,7 +119,7 @@ class FormatTests(unittest.TestCase):
 
     @few
     @given(u64, u64, u64)
-    def test_header_and_hint(self, sequence, salt, size):
+    def test_header_and_hint_round_trip(self, sequence, salt, size):
         """Headers and hints come back; the bytes of one are not taken for the other."""
         header, hint = SegmentHeader(sequence, salt, size), SyncPosition(sequence, salt, size)
         self.assertEqual(decode_segment_header(encode_segment_header(header), "x"), header)
@@ -192,7 +192,7 @@ class GroupCommitTests(unittest.TestCase):
         self.assertFalse(self.log.run_once())
         self.assertEqual(self.log.group(1).last_index(), 8)
 
-    def test_a_mistake_in_one_callback(self):
+    def test_failing_callback_does_not_skip_others(self):
         """The others are called all the same; the mistake is raised after them."""
         done: list[bool] = []
 
@@ -204,7 +204,7 @@ class GroupCommitTests(unittest.TestCase):
         self.assertRaises(KeyError, self.log.run_once)
         self.assertEqual(done, [True])
 
-    def test_order_within_a_write(self):
+    def test_entries_are_written_before_hard_state(self):
         """Entries stand before the hard state, so that a torn write never leaves a commit index without its entry."""
         self.log.submit([GroupWrite(1, entries(1, 1), HardState(1, 1, 1), Snapshot(b"", 0, 0, ConfState((1,))))])
         self.log.run_once()
@@ -230,7 +230,7 @@ class LimitTests(unittest.TestCase):
         self.assertRaises(ValueError, self.log.submit, [write])
         self.assertFalse(self.log.run_once())
 
-    def test_queue_bytes(self):
+    def test_queue_bytes_are_limited(self):
         """A queue that is full says so, as a temporary error, and takes more once something was written."""
         for first in (1, 2, 3, 4):
             self.log.submit([GroupWrite(1, entries(first, 1, 1800))])
@@ -243,7 +243,7 @@ class LimitTests(unittest.TestCase):
         self.log.run_once()
         self.log.submit([write])
 
-    def test_queue_length(self):
+    def test_queue_length_is_limited(self):
         """As many submissions as the queue may have, however small."""
         for _ in range(SMALL.queue_length_max):
             self.log.submit([GroupWrite(1, hard_state=HardState(1, 1, 0))])
@@ -256,7 +256,7 @@ class LimitTests(unittest.TestCase):
         self.refused(GroupWrite(1, restore=Snapshot(b"", 1, 1, ConfState(tuple(range(100))))))
         self.log.submit([GroupWrite(1, entries(1, 1, SMALL.record_bytes_max))])
 
-    def test_what_is_no_log(self):
+    def test_invalid_writes_are_refused(self):
         """A hole, indexes out of order, an unknown type, compaction of what is not durable, a group of 33 bits."""
         self.refused(GroupWrite(1, entries(2, 1)))
         self.refused(GroupWrite(1, [Entry(0, 1, 1), Entry(0, 1, 3)]))
@@ -265,7 +265,7 @@ class LimitTests(unittest.TestCase):
         self.refused(GroupWrite(1, entries(1, 1), compact=1))
         self.refused(GroupWrite(1 << 32))
 
-    def test_groups(self):
+    def test_number_of_groups_is_limited(self):
         """No more groups than a checkpoint has room for; a removed one makes room."""
         for group in range(SMALL.groups_max):
             self.log.submit([GroupWrite(group, entries(1, 1))])
@@ -285,7 +285,7 @@ class LimitTests(unittest.TestCase):
         ):
             self.assertRaises(ValueError, attrs.evolve, SMALL, **change)
 
-    def test_full_disk(self):
+    def test_full_disk_refuses_entries_but_allows_compaction(self):
         """Without room for a segment entries are refused while there is still room to compact; then it goes on."""
         self.disk.capacity_bytes = 45_000  # two segments and the hint
         tail = 0
@@ -304,7 +304,7 @@ class LimitTests(unittest.TestCase):
         self.disk.crash(Random(1))
         self.assertEqual(opened(self.disk).group(1).last_index(), tail + 3)
 
-    def test_segments_max(self):
+    def test_number_of_segments_is_limited(self):
         """A log that nobody compacts stops growing."""
         with self.assertRaises(LogFull) as caught:
             fill(self.log, 1, 1000)
@@ -405,7 +405,7 @@ class ThreadTests(unittest.TestCase):
         while not done:
             self.turn()
 
-    def test_group_commit(self):
+    def test_submissions_during_sync_share_the_next(self):
         """What is submitted during one sync is made durable by the next, all of it, with one completion."""
         self.files.hold = True
         done: list[int] = []
@@ -423,7 +423,7 @@ class ThreadTests(unittest.TestCase):
         self.assertEqual(self.log.counters.batches, 2)
         self.assertEqual((self.log.sync_times.sum_s, dict(self.log.sync_times.buckets())["1.024"]), (2.0, 2))
 
-    def test_many_segments(self):
+    def test_writer_keeps_up_across_many_segments(self):
         """The writer goes on as fast as segments are made, and what is stopped is complete."""
         for number in range(200):
             compact = max(0, self.log.group(1).last_index() - 3)
@@ -435,7 +435,7 @@ class ThreadTests(unittest.TestCase):
         self.assertEqual(log.group(1).entries(197, 201), tuple(entries(197, 4, 500)))
         log.close()
 
-    def test_full_disk(self):
+    def test_full_disk_refuses_entries_but_allows_compaction(self):
         """Entries are refused while there is no room for a segment; compaction is not, and once there is it goes on."""
         self.patch(threads, "ROOM_RETRY_S", 0.01)
         self.files.full = True
@@ -462,7 +462,7 @@ class ThreadTests(unittest.TestCase):
         self.stop()
         self.assertEqual(done, [1])
 
-    def test_failing_sync(self):
+    def test_failed_sync_is_fatal(self):
         """An error of fdatasync in the thread is fatal, and is never followed by a completion."""
         self.files.hold = True
         self.files.error = OSError(errno.EIO, "Input/output error")

@@ -125,7 +125,7 @@ class CutTests(unittest.TestCase):
         disk.kill()
         self.assertEqual(opened(disk).group(1).last_index(), 10)
 
-    def test_what_was_read_stays(self):
+    def test_recovered_data_survives_power_cut(self):
         """What a recovery after a kill has shown survives a power failure, though its first writer never synced it."""
         for seed in range(10):
             disk = SimulatedFiles()
@@ -214,17 +214,17 @@ class MissingTests(unittest.TestCase):
         self.assertEqual(twin.opened, set())
         return str(caught.exception)
 
-    def test_one_between(self):
+    def test_missing_middle_segment_is_detected(self):
         """A gap in the numbers, even if nothing in the gap is missed by any group."""
         for hint in (True, False):
             self.assertIn("segment 2 is missing between 1 and 3", self.refuses(self.paths[1:2], hint=hint))
 
-    def test_the_last(self):
+    def test_missing_last_segment_is_detected(self):
         """The segment in use and the spare: the one before says that the log goes on."""
         self.assertIn("segment 4 is missing", self.refuses(self.paths[3:], hint=True))
         self.assertIn("segment 4 is missing: the log continues there", self.refuses(self.paths[3:], hint=False))
 
-    def test_the_first(self):
+    def test_missing_first_segment_is_detected(self):
         """A segment that a group still needs, though the group is not named in any later one; the spare alone."""
         for hint in (True, False):
             self.assertIn("segment 1 is missing before it: it is still needed", self.refuses(self.paths[:1], hint=hint))
@@ -234,7 +234,7 @@ class MissingTests(unittest.TestCase):
         """An emptied directory is not a new log while the hint says that there was one."""
         self.assertIn("segment 4 is missing: it was in use", self.refuses(self.paths))
 
-    def test_no_end_record(self):
+    def test_missing_end_record_is_detected(self):
         """Records that stop without an end record, in a segment that others follow."""
         twin = self.disk.copy()
         twin.delete(f"{DIRECTORY}/synced")
@@ -258,7 +258,7 @@ class MissingTests(unittest.TestCase):
             opened(twin)
         self.assertIn("but the log continues in segment 4", str(caught.exception))
 
-    def test_a_hint_of_another_log(self):
+    def test_hint_of_another_log_is_detected(self):
         """The hint's salt is not that of its segment: somebody mixed the files of two logs."""
         twin = self.disk.copy()
         hint = decode_synced(twin.content(f"{DIRECTORY}/synced"))
@@ -324,7 +324,7 @@ class FlipTests(unittest.TestCase):
         bits = range(len(self.disk.content(path)) * 8)
         self.assertEqual(flip_matrix(self.disk, self.state, path, bits), {"recovered": len(bits)})
 
-    def test_without_a_hint(self):
+    def test_flipped_bit_is_detected_without_hint(self):
         """Without the hint, a bit before the last mark still refuses: the write behind it was made after a sync."""
         self.disk.delete(f"{DIRECTORY}/synced")
         path = f"{DIRECTORY}/{segment_name(1)}"
@@ -332,7 +332,7 @@ class FlipTests(unittest.TestCase):
         bits = range(HEADER_BYTES * 8, mark * 8, 7)
         self.assertEqual(flip_matrix(self.disk, self.state, path, bits), {"refused": len(bits)})
 
-    def test_older_segments(self):
+    def test_flipped_bit_in_older_segment_is_detected(self):
         """A flipped bit in a segment that others follow refuses, or is where nothing is."""
         disk = SimulatedFiles()
         log = opened(disk)
@@ -366,7 +366,7 @@ class NonsenseTests(unittest.TestCase):
         self.assertEqual(caught.exception.path, path)
         return str(caught.exception)
 
-    def test_nonsense(self):
+    def test_inconsistent_records_are_refused(self):
         """Each is refused with the group and the reason."""
         entry = (RecordType.ENTRY, 7, 1, 1, b"")
         for records, reason in (
@@ -378,7 +378,7 @@ class NonsenseTests(unittest.TestCase):
         ):
             self.assertIn(reason, self.refused(*records))
 
-    def test_unknown_type(self):
+    def test_unknown_record_type_is_refused(self):
         """A type of a later version: it is not cut, being whole, and not skipped, as what it says may matter."""
         self.assertIn("unknown type 99", self.refused((99, 7, 1, 1, b"")))
 
@@ -400,7 +400,7 @@ class CrashTests(unittest.TestCase):
             total.update(life.counts)
         return total
 
-    def test_crashes(self):
+    def test_acknowledged_data_survives_any_crash(self):
         """After any crash the log opens, with everything acknowledged and nothing that was not submitted."""
         total = self.run_seeds(range(60))
         for name in ("submissions", "copied_entries", "segments_begun", "segments_removed"):
@@ -429,7 +429,7 @@ class CrashTests(unittest.TestCase):
 class DiskErrorTests(unittest.TestCase):
     """The disk reports an error: the process ends, and nothing is acknowledged after it."""
 
-    def test_every_sync(self):
+    def test_any_failed_write_or_sync_is_fatal(self):
         """Whichever write or sync fails first, on_fatal is called once, and nothing is written or acknowledged."""
         for failing in [*range(20), *range(100, 250, 2)]:  # the first segment ends at about 110
             with self.subTest(failing=failing):

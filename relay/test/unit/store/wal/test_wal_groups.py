@@ -42,7 +42,7 @@ class SegmentTests(unittest.TestCase):
         """The numbers of the segment files."""
         return [number for name in self.disk.list(DIRECTORY) if (number := segment_sequence(name))]
 
-    def test_one_is_made_ahead(self):
+    def test_spare_segment_is_created_ahead(self):
         """After every turn there is the segment in use and a spare one."""
         fill(self.log, 1, 60)
         used = self.log.counters.segments_begun + 1
@@ -67,7 +67,7 @@ class SegmentTests(unittest.TestCase):
         hint = [call for call, path in disk.calls if path.endswith("synced")]
         self.assertEqual(hint[-3:], ["create", "write", "sync"])
 
-    def test_compaction_releases(self):
+    def test_compaction_releases_segments(self):
         """Segments whose entries were all compacted are removed, oldest first, and the rest is as before."""
         fill(self.log, 1, 60)
         before = self.segments()
@@ -79,7 +79,7 @@ class SegmentTests(unittest.TestCase):
         found = opened(self.disk).group(1)
         self.assertEqual((found.first_index(), found.term(50), found.last_index()), (51, 1, 60))
 
-    def test_released_when_the_log_has_said_so(self):
+    def test_segment_is_removed_only_after_durable_release(self):
         """A segment goes when a record that it may go is durable, not when a batch is that was written before."""
         fill(self.log, 1, 60)
         before = self.segments()
@@ -118,7 +118,7 @@ class SegmentTests(unittest.TestCase):
         self.assertEqual(state_of(log), state)
         self.assertEqual(log.table.numbers(), [1, 2])
 
-    def test_overwriting_releases(self):
+    def test_overwriting_releases_segments(self):
         """A group whose entries were all replaced by newer ones does not hold the segment of the old ones."""
         self.log.submit([GroupWrite(2, entries(1, 3, 700))])
         drain(self.log)
@@ -166,7 +166,7 @@ class SegmentTests(unittest.TestCase):
         self.assertRaises(ConfigError, opened, self.disk, fewer)
         self.assertEqual(self.disk.opened, set())
 
-    def test_only_one_process(self):
+    def test_open_log_is_locked(self):
         """A log that is open cannot be opened again; after it was closed it can."""
         second = WriteAheadLog(self.disk, DIRECTORY, SMALL)
         self.assertRaises(LogStopped, second.open)
@@ -234,7 +234,7 @@ class StorageTests(unittest.TestCase):
             self.assertRaises(Compacted, storage.entries, 4, 6, 100)
             self.assertRaises(RaftInvariantError, storage.entries, 5, 11, 100)
 
-    def test_bounded_cache(self):
+    def test_cache_is_bounded(self):
         """However much is appended, no more than the bounds is kept in memory; the rest is read from disk."""
         log = opened(SimulatedFiles())
         for group in (1, 2, 3):
@@ -252,7 +252,7 @@ class StorageTests(unittest.TestCase):
         drain(log)
         self.assertEqual((cache.bytes, cache.holders), (0, {}))
 
-    def test_cache_ages(self):
+    def test_old_entries_leave_cache(self):
         """What has been in memory for a whole period is read from disk from then on."""
         log = opened(SimulatedFiles())
         fill(log, 1, 2, 100)
@@ -264,7 +264,7 @@ class StorageTests(unittest.TestCase):
         log.table.age_cache()
         self.assertEqual((log.table._cache.bytes, log.group(1).entries(1, 6)), (0, tuple(entries(1, 5, 100))))
 
-    def test_reading_checks_again(self):
+    def test_corruption_is_detected_on_read(self):
         """An entry that the disk gives back changed is damage, not data."""
         disk = SimulatedFiles()
         log = opened(disk)
@@ -274,7 +274,7 @@ class StorageTests(unittest.TestCase):
         disk.damage(path, content[:4300] + b"!" + content[4301:])
         self.assertRaises(LogDamaged, log.group(1).entries, 1, 2)
 
-    def test_snapshot_source(self):
+    def test_snapshot_data_comes_from_source(self):
         """Where a source is given it fills in the data; the log itself keeps none."""
         log = opened(SimulatedFiles())
         log.submit([GroupWrite(1, restore=Snapshot(b"large", 5, 2, ConfState((1,))))])

@@ -57,7 +57,7 @@ class LogMarkTests(TestCase):
         self.assertTrue(self.run_member(1))
         self.assertEqual(len([each for each in os.listdir(self.data) if ".mark-" in each]), 1)
 
-    def test_older_log(self) -> None:
+    def test_older_log_is_refused(self) -> None:
         """An older log is refused, whatever came back with it."""
         for over in ("cluster", "data"):
             self.run_member(5)
