@@ -33,7 +33,7 @@ def sessions(relay: Deployment, nats: Deployment, count: int) -> list[Figure]:
     """Open and close ``count`` wss sessions on fresh servers. relay must have the ``PauseRecorder`` plugin."""
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < count + 100:
         raise LoadFailed(f"{count:,} sessions need a higher limit on open files (ulimit -Hn), or use --sessions")
-    log = relay.servers[0].folder / "gc-pauses"
+    log = relay.servers[0].directory / "gc-pauses"
     log.write_text("")  # discard the collections during start-up
     ours = _kib_per_session(relay, count)
     time.sleep(SETTLE_S)

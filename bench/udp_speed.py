@@ -80,7 +80,7 @@ class World:
         self.port = UdpPort(self.door.factory, Udp(window_max=1024), reactor, time.monotonic, os.urandom)
         self.socket = DatagramSocket(bound_socket("udp:127.0.0.1:0"), reactor, self.port.receive)
         self.port.open(self.socket)
-        self.place = self.socket.place
+        self.place = self.socket.local_address
         self.clients = [Client(self, secure) for _ in range(CLIENTS)]
 
     def _receive(self, connection: Any, message: Message) -> None:

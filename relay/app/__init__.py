@@ -259,22 +259,22 @@ class Application:
 
     def add_own(self, name: str, function: Callable[..., Any]) -> None:
         """Register ``function`` as the built-in procedure ``name``. It needs an access check in ``Hub.guards``."""
-        where = f"{function.__module__}.{function.__qualname__}"
+        qualified_name = f"{function.__module__}.{function.__qualname__}"
         stream = isasyncgenfunction(function)
-        found = RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=where)
+        found = RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=qualified_name)
         self._put(found, built_in=True)
 
     def _put(self, found: RouteSpec, built_in: bool = False) -> None:
         method = Method(found, built_in)
         table = self._unknown if found.unknown else self._routes
         for name in found.names:
-            there = table.get(name) or table.setdefault(name, Route(self, name))
-            for kind, wanted in (("puller", found.pull), ("pusher", found.push)):
-                other = getattr(there, kind)
-                if wanted and other is not None:
+            route = table.get(name) or table.setdefault(name, Route(self, name))
+            for kind, handles in (("puller", found.pull), ("pusher", found.push)):
+                other = getattr(route, kind)
+                if handles and other is not None:
                     raise ConfigError(f"two handlers for {name or 'unknown names'}: {other.where} and {found.where}")
-                if wanted:
-                    setattr(there, kind, method)
+                if handles:
+                    setattr(route, kind, method)
 
     def providers(self) -> dict[str, ILocalProvider]:
         """Return all routes by name."""
@@ -391,11 +391,11 @@ class Application:
         if not waiting.called:
             self._running.add(waiting)
 
-            def over(outcome: Any) -> Any:
+            def finished(outcome: Any) -> Any:
                 self._running.discard(waiting)
                 return outcome
 
-            waiting.addBoth(over)
+            waiting.addBoth(finished)
         return waiting
 
     async def _stream(
@@ -468,21 +468,21 @@ def _direct(application: Application, method: Method, bytes_max: int) -> Callabl
     ticks, seconds, slow_s = operations.ticks, operations.seconds, operations.slow_s
 
     def direct(body: bytes, codec: int) -> object:
-        began = ticks()
+        started_at = ticks()
         try:
             if application._stopping or len(application._running) >= application._running_max:
                 raise _unavailable(application)
             calls[label] += 1
             result = function(body) if bare else call(function, body, codec, None)
         except HANDLER_EXCEPTIONS as error:
-            operations.spent(label, ticks() - began)
+            operations.spent(label, ticks() - started_at)
             return partial(_fail, application._error_for_caller(method, error))
-        took_s = ticks() - began
+        elapsed_s = ticks() - started_at
         # Fast path. CallTimer.spent is inlined here because the extra call costs 60 ns.
-        if type(result) is bytes and len(result) <= bytes_max and took_s < slow_s:
-            seconds[label] += took_s
+        if type(result) is bytes and len(result) <= bytes_max and elapsed_s < slow_s:
+            seconds[label] += elapsed_s
             return result
-        return partial(application._conclude, method, result, codec, operations.now() - took_s)
+        return partial(application._conclude, method, result, codec, operations.now() - elapsed_s)
 
     return direct
 

@@ -52,12 +52,22 @@ class ArgumentDecoder:
         ConfigError: The handler's signature is not supported.
     """
 
-    __slots__ = ("_alone", "_default", "_json", "_msgpack", "_several", "_type", "_whole", "bare", "context")
+    __slots__ = (
+        "_body_parameter",
+        "_default",
+        "_json",
+        "_msgpack",
+        "_positional_only",
+        "_several",
+        "_type",
+        "bare",
+        "context",
+    )
 
     def __init__(self, function: Callable[..., Any], context_type: type, where: str, built_in: bool = False) -> None:
         self.context = ""
         """The name of the parameter that receives the context, or "" if there is none."""
-        self._whole = ""
+        self._body_parameter = ""
         self._several = False
         self._type: Any = None
         self._default: Any = inspect.Parameter.empty
@@ -68,13 +78,13 @@ class ArgumentDecoder:
             else:
                 body.append((name, type_, default))
         if len(body) == 1:
-            self._whole, self._type, self._default = body[0]
+            self._body_parameter, self._type, self._default = body[0]
         elif body:
             self._several = True
             self._type = _struct(body)
         # For the fast paths in ``call``: _alone means a single positional parameter; bare means it needs no decoding.
-        self._alone = bool(self._whole) and not self.context and _by_position(function)
-        self.bare = self._alone and self._type is bytes and self._default is inspect.Parameter.empty
+        self._positional_only = bool(self._body_parameter) and not self.context and _by_position(function)
+        self.bare = self._positional_only and self._type is bytes and self._default is inspect.Parameter.empty
         self._json: Callable[[bytes], Any] = partial(msgspec.json.decode, type=self._type)
         self._msgpack: Callable[[bytes], Any] = partial(msgspec.msgpack.decode, type=self._type)
         if built_in:
@@ -90,7 +100,7 @@ class ArgumentDecoder:
         # Fast path: not building a dictionary saves 0.15 us.
         if self.bare:
             return function(body)
-        if self._alone:
+        if self._positional_only:
             return function(self._one(body, codec))
         return function(**self.read(body, codec, context))
 
@@ -100,8 +110,8 @@ class ArgumentDecoder:
         if self._several:
             found = self._decode(body, codec)
             arguments = {name: getattr(found, name) for name in found.__struct_fields__}
-        elif self._whole:
-            arguments[self._whole] = self._one(body, codec)
+        elif self._body_parameter:
+            arguments[self._body_parameter] = self._one(body, codec)
         if self.context:
             arguments[self.context] = context
         return arguments
@@ -124,13 +134,13 @@ class ArgumentDecoder:
         If the handler has several parameters, args and kwargs are merged into one object. If it has only one, that
         parameter receives whichever of the two is non-empty. If both are non-empty, it receives the whole body.
         """
-        given = msgspec.json.decode(body, type=_Wamp)
+        payload = msgspec.json.decode(body, type=_Wamp)
         if self._several:
             names = self._type.__struct_fields__
-            if len(given.args) > len(names):
-                raise BadBody(f"the body has {len(given.args)} args; the handler takes at most {len(names)}")
-            return msgspec.json.encode(dict(zip(names, given.args, strict=False)) | given.kwargs)
-        return body if given.args and given.kwargs else msgspec.json.encode(given.args or given.kwargs)
+            if len(payload.args) > len(names):
+                raise BadBody(f"the body has {len(payload.args)} args; the handler takes at most {len(names)}")
+            return msgspec.json.encode(dict(zip(names, payload.args, strict=False)) | payload.kwargs)
+        return body if payload.args and payload.kwargs else msgspec.json.encode(payload.args or payload.kwargs)
 
     def _decode(self, body: bytes, codec: int) -> Any:
         try:
@@ -168,16 +178,16 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:
     return msgspec.json.encode(value), kinds.JSON
 
 
-def _parameters(function: Callable[..., Any], where: str) -> list[tuple[str, Any, Any]]:
+def _parameters(function: Callable[..., Any], qualified_name: str) -> list[tuple[str, Any, Any]]:
     """Return the name, type (Any if unannotated) and default of each parameter."""
     try:
         hints = typing.get_type_hints(function, include_extras=True)
     except (NameError, TypeError) as error:
-        raise ConfigError(f"{where}: its type annotations cannot be resolved: {error}") from None
+        raise ConfigError(f"{qualified_name}: its type annotations cannot be resolved: {error}") from None
     found = []
     for parameter in inspect.signature(function).parameters.values():
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
-            raise ConfigError(f"{where}: the parameter {parameter} cannot be a key of the body")
+            raise ConfigError(f"{qualified_name}: the parameter {parameter} cannot be a key of the body")
         found.append((parameter.name, hints.get(parameter.name, Any), parameter.default))
     return found
 

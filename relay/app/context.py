@@ -78,8 +78,8 @@ class Context:
             RelayError: The caller replied with an error, disconnected or missed the deadline.
             BadBody: The reply cannot be decoded as ``type``.
         """
-        question = self._message(kinds.PULL, name, value, metadata)
-        reply = await self._application.node.call_session(self.session, question, deadline_s)
+        request = self._message(kinds.PULL, name, value, metadata)
+        reply = await self._application.node.call_session(self.session, request, deadline_s)
         check_plain(reply)
         return decode_body(reply.body, reply.codec, type)
 

@@ -94,17 +94,17 @@ def routes_of(instance: object, prefix: str, own: bool = False) -> Iterator[Rout
 def _found(
     function: Callable[..., Any], marks: RouteMarks, base: str, name: str, class_: type, own: bool
 ) -> RouteSpec:
-    where = f"{class_.__module__}.{class_.__qualname__}.{name}"
+    qualified_name = f"{class_.__module__}.{class_.__qualname__}.{name}"
     stream = inspect.isasyncgenfunction(function)
     if inspect.isgeneratorfunction(function):
-        raise ConfigError(f"{where}: a generator must be 'async def'")
+        raise ConfigError(f"{qualified_name}: a generator must be 'async def'")
     if stream and marks.push:
-        raise ConfigError(f"{where}: a push handler cannot yield replies")
+        raise ConfigError(f"{qualified_name}: a push handler cannot yield replies")
     any_ = not marks.pull and not marks.push
     route = base if marks.unknown else _joined(base, snake_case(name) if marks.route is None else marks.route)
     for each in (route, *marks.aliases):
         if each or not marks.unknown:
-            _check(each, where, own)
+            _check(each, qualified_name, own)
     return RouteSpec(
         names=(route, *marks.aliases),
         function=function,
@@ -112,17 +112,17 @@ def _found(
         push=marks.push or (any_ and not stream),
         unknown=marks.unknown,
         stream=stream,
-        where=where,
+        where=qualified_name,
     )
 
 
-def _check(name: str, where: str, own: bool) -> None:
+def _check(name: str, qualified_name: str, own: bool) -> None:
     try:
         check_name(name)
         if not own:
             refuse_own(name)
     except (BadName, Denied) as error:
-        raise ConfigError(f"{where}: {error}") from None
+        raise ConfigError(f"{qualified_name}: {error}") from None
 
 
 def _joined(*parts: str) -> str:

@@ -30,8 +30,8 @@ CONNECTIONS: Final = 4
 BATCH: Final = 100
 ROUNDS: Final = 5
 RECEIVED: Final = 65_536
-HTTP_US_MOST: Final = 60.0
-BATCH_RATIO_MOST: Final = 3.0
+HTTP_US_MAX: Final = 60.0
+BATCH_RATIO_MAX: Final = 3.0
 
 Publisher = Callable[[], int]
 """A function that publishes some messages, waits for the responses, and returns the number published."""
@@ -44,38 +44,38 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
     try:
         with node(reactor, transport="grpc" if GRPC_INSTALLED else "tcp") as server:
             pin(cores()[1])
-            ways = {
+            publishers = {
                 "http": _http(server, b"publish/bench.http", BODY, 1),
                 "batch": _http(server, b"batch", _batch(), BATCH),
                 **({"grpc": _grpc(server)} if GRPC_INSTALLED else {}),
                 "relay": _relay(server, 1),
                 "relay, batch": _relay(server, BATCH),
             }
-            cost_us = _cost_us(server, ways, seconds / ROUNDS)
+            cost_us = _cost_us(server, publishers, seconds / ROUNDS)
     finally:
         pin(usable)
         del os.environ["RELAY_API__THIS_MACHINE"]
     batch = cost_us["batch"] / cost_us["relay, batch"]
     return [
-        Measurement("publish over HTTP, one request each", cost_us["http"], "µs", most=HTTP_US_MOST),
+        Measurement("publish over HTTP, one request each", cost_us["http"], "µs", most=HTTP_US_MAX),
         *(Measurement("the same over gRPC", cost_us[name], "µs") for name in ("grpc",) if name in cost_us),
         Measurement("the same over relay's protocol, one at a time", cost_us["relay"], "µs"),
         Measurement(f"publish over HTTP, {BATCH} in a batch", cost_us["batch"], "µs"),
         Measurement(f"the same over relay's protocol, {BATCH} at a time", cost_us["relay, batch"], "µs"),
-        Measurement("a batch against the same over relay's protocol", batch, "times", most=BATCH_RATIO_MOST),
+        Measurement("a batch against the same over relay's protocol", batch, "times", most=BATCH_RATIO_MAX),
     ]
 
 
-def _cost_us(server: Server, ways: dict[str, Publisher], turn_s: float) -> dict[str, float]:
-    found: dict[str, list[float]] = {name: [] for name in ways}
-    for way in ways.values():
-        way()
+def _cost_us(server: Server, publishers: dict[str, Publisher], turn_s: float) -> dict[str, float]:
+    found: dict[str, list[float]] = {name: [] for name in publishers}
+    for publisher in publishers.values():
+        publisher()
     for _ in range(ROUNDS):
-        for name, way in ways.items():
+        for name, publisher in publishers.items():
             count = 0
             before, end = cpu_s(server.pid), time.monotonic() + turn_s
             while time.monotonic() < end:
-                count += way()
+                count += publisher()
             found[name].append((cpu_s(server.pid) - before) / count * 1e6)
     return {name: statistics.median(costs) for name, costs in found.items()}
 
@@ -117,7 +117,7 @@ def _grpc(server: Server) -> Publisher:
 
     def publish() -> int:
         for link in links:
-            link.ask()
+            link.send_request()
         for link in links:
             link.wait()
         return CONNECTIONS

@@ -24,14 +24,14 @@ HEAD: Final = [
 class Link:
     """A gRPC connection that makes one call at a time."""
 
-    def __init__(self, made: socket.socket, body: bytes) -> None:
-        self._socket = made
+    def __init__(self, sock: socket.socket, body: bytes) -> None:
+        self._socket = sock
         message = GeneratedClasses(schema.file())["Publish"](channel="bench.grpc", body=body.decode())
         self._request = framed(message.SerializeToString())
         self._engine = H2Connection(H2Configuration(client_side=True))
         self._engine.initiate_connection()
 
-    def ask(self) -> None:
+    def send_request(self) -> None:
         """Send a Publish request."""
         engine = self._engine
         number = engine.get_next_available_stream_id()

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 
-def make_certificate(folder: str, *hosts: str) -> tuple[str, str]:
+def make_certificate(directory: str, *hosts: str) -> tuple[str, str]:
     """Create a certificate for 127.0.0.1 and ``hosts``. Return the paths of the certificate and key PEM files."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "relay test")])
@@ -29,7 +29,7 @@ def make_certificate(folder: str, *hosts: str) -> tuple[str, str]:
         .add_extension(x509.BasicConstraints(True, None), True)
         .sign(key, hashes.SHA256())
     )
-    paths = f"{folder}/certificate.pem", f"{folder}/key.pem"
+    paths = f"{directory}/certificate.pem", f"{directory}/key.pem"
     pem = serialization.Encoding.PEM
     private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     for path, data in zip(paths, (certificate.public_bytes(pem), private), strict=True):

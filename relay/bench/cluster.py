@@ -47,7 +47,7 @@ DURABLE_CHANNELS: Final = 12
 PUSH_MORE_US_MAX: Final = 5.0
 PUSH_LATER_MS_MAX: Final = 0.2
 DURABLE_US_MAX: Final = 60.0
-TOLD_S_MAX: Final = 0.5
+SYNC_S_MAX: Final = 0.5
 STEP_MS_MAX: Final = 5.0
 
 Servers = Sequence[Server]
@@ -55,9 +55,9 @@ Servers = Sequence[Server]
 
 def measure(reactor: str, seconds: float, rounds: int) -> list[Measurement]:
     """Run all cluster benchmarks, for ``seconds`` per measurement. Raises ``LoadFailed``."""
-    why = generator()[1]
-    if why:
-        raise LoadFailed(f"this needs the compiled generator: {why}")
+    reason = generator()[1]
+    if reason:
+        raise LoadFailed(f"this needs the compiled generator: {reason}")
     with contextlib.ExitStack() as stack:
         sides = _nats(stack)
         sides |= {"one node": [stack.enter_context(node(reactor))], "two nodes": stack.enter_context(nodes(reactor))}
@@ -85,11 +85,11 @@ def nodes(reactor: str, count: int = 3) -> Iterator[Servers]:
             argv = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={at}/relay.json"]
             servers.append(stack.enter_context(Server(argv, urls, at)))
         for each in servers:
-            asyncio.run(_begun(each))
+            asyncio.run(_wait_for_leaders(each))
         yield servers
 
 
-async def _begun(server: Server) -> None:
+async def _wait_for_leaders(server: Server) -> None:
     """Wait until all Raft groups have a leader."""
     until_s = time.monotonic() + START_S
     async with await connect(server.addresses["tcp"]) as client:
@@ -171,28 +171,28 @@ def _durable(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Mea
                 for at in range(len(three))
             ]  # fmt: skip
             found[len(servers)].append(_run(loads, servers))
-    figures = []
-    for count, name, most in ((1, "one node", None), (len(three), "three nodes", DURABLE_US_MAX)):
+    measurements = []
+    for count, name, limit in ((1, "one node", None), (len(three), "three nodes", DURABLE_US_MAX)):
         cost = median(each.cpu_us or 0.0 for each in found[count])
         rate: dict[str, Any] = {"rate": median(each.rate for each in found[count])}
-        figures.append(
-            Measurement(f"durable publication, {rate['rate']:,.0f} a second: {name}", cost, "µs", most, rate)
+        measurements.append(
+            Measurement(f"durable publication, {rate['rate']:,.0f} a second: {name}", cost, "µs", limit, rate)
         )
-    return figures
+    return measurements
 
 
 def _interest(rounds: int) -> list[Measurement]:
     interest = LocalInterest(1)
     for number in range(CHANNELS):
         interest.put((CHANNEL, "default", f"room.number.{number}"), HERE)
-    step_times = [_tell(interest) for _ in range(rounds)]
+    step_times = [_sync_interest(interest) for _ in range(rounds)]
     return [
-        Measurement(f"{CHANNELS:,} channels told to a new node", median(map(sum, step_times)), "s", TOLD_S_MAX),
+        Measurement(f"{CHANNELS:,} channels told to a new node", median(map(sum, step_times)), "s", SYNC_S_MAX),
         Measurement("  the longest step", median(map(max, step_times)) * 1000, "ms", STEP_MS_MAX),
     ]
 
 
-def _tell(interest: LocalInterest) -> list[float]:
+def _sync_interest(interest: LocalInterest) -> list[float]:
     """Send the subscriptions in ``interest`` to a simulated peer node.
 
     Return the CPU time of each send and receive step.
@@ -204,13 +204,13 @@ def _tell(interest: LocalInterest) -> list[float]:
     )
     steps = []
     while not telling.done:
-        began = time.thread_time()
+        started_at = time.thread_time()
         version, changes, reset = telling.next()
         frame = frame_of([have_record(version, changes, reset=reset)])
         sent = time.thread_time()
         for _, _, at, end in records_of(frame):
             directory.take(known, *read_have(frame, at, end), reset)
-        steps += [sent - began, time.thread_time() - sent]
+        steps += [sent - started_at, time.thread_time() - sent]
     if len(known.bits) != CHANNELS:
         raise LoadFailed(f"{len(known.bits)} of {CHANNELS} channels have arrived")
     return steps

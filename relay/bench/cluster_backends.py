@@ -63,15 +63,15 @@ def measure(seconds: float, warmup: float, payload: int, reactor: str) -> dict[s
     return {"rows": rows, "missing": missing, "ok": not missing and not any(each["lost"] for each in rows)}
 
 
-def table(figures: dict[str, Any]) -> Iterator[str]:
+def table(results: dict[str, Any]) -> Iterator[str]:
     """Format the results as lines of a text table."""
-    lines = [COLUMNS, *([str(row[each]) for each in COLUMNS] for row in figures["rows"])]
+    lines = [COLUMNS, *([str(row[each]) for each in COLUMNS] for row in results["rows"])]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for line in lines:
         yield "  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip()
-    for engine in figures["missing"]:
+    for engine in results["missing"]:
         yield f"{engine}: left out; it needs {ENGINES[engine]}, and for Redis the redis extra"
-    yield "ok: nothing was lost" if figures["ok"] else "NOT ok"
+    yield "ok: nothing was lost" if results["ok"] else "NOT ok"
 
 
 @contextlib.contextmanager
@@ -83,22 +83,22 @@ def _running(engine: str, program: str, reactor: str) -> Iterator[tuple[list[Ser
         broker = None
         if program:
             options = "--addr 127.0.0.1" if "nats" in engine else "--bind 127.0.0.1"
-            argv, where = [program, *options.split(), "--port", str(port)], {"tcp": f"tcp://127.0.0.1:{port}"}
-            broker = stack.enter_context(Server(argv, where, stack.enter_context(folder()), pinned=False))
+            argv, addresses = [program, *options.split(), "--port", str(port)], {"tcp": f"tcp://127.0.0.1:{port}"}
+            broker = stack.enter_context(Server(argv, addresses, stack.enter_context(folder()), pinned=False))
         nodes = []
         for at in range(NODES):
-            home = stack.enter_context(folder())
-            config, urls = node_config(home, reactor)
+            directory = stack.enter_context(folder())
+            config, urls = node_config(directory, reactor)
             if engine == "cluster":
                 config["cluster"] = {"node": at + 1, "listen": f"tcp:{ports[at]}:interface=127.0.0.1", "peers": peers}
             elif engine == "redis":
                 config["redis"] = {"address": f"tcp:127.0.0.1:{port}"}
             else:
                 config["bus"] = {"kind": engine.removeprefix("bus: "), "servers": [f"127.0.0.1:{port}"]}
-            (home / "relay.json").write_text(json.dumps(config))
+            (directory / "relay.json").write_text(json.dumps(config))
             twistd = shutil.which("twistd", path=Path(sys.executable).parent) or "twistd"
-            argv = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={home}/relay.json"]
-            nodes.append(stack.enter_context(Server(argv, urls, home, pinned=False)))
+            argv = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={directory}/relay.json"]
+            nodes.append(stack.enter_context(Server(argv, urls, directory, pinned=False)))
         yield nodes, broker
 
 
@@ -123,11 +123,11 @@ async def _loads(
         "call": (1, lambda: first.pull("bench.far", body)),
     }
     rows = []
-    for name, (window, ask) in loads.items():
-        warm = len(await _drive(ask, window, warmup))
-        before, began = _spent(nodes, broker), time.monotonic()
-        times = sorted(await _drive(ask, window, seconds))
-        took, after = time.monotonic() - began, _spent(nodes, broker)
+    for name, (window, operation) in loads.items():
+        warm = len(await _drive(operation, window, warmup))
+        before, started_at = _spent(nodes, broker), time.monotonic()
+        times = sorted(await _drive(operation, window, seconds))
+        elapsed_s, after = time.monotonic() - started_at, _spent(nodes, broker)
         done = len(times) * (len(others) if name == "events" else 1)
         expected = done + warm * len(others) if name == "events" else 0
         for _ in range(int(START_S * 100)):
@@ -135,8 +135,8 @@ async def _loads(
                 await asyncio.sleep(0.01)
         nodes_us, engine_us = (round((b - a) / done * 1e6, 1) for a, b in zip(before, after, strict=True))
         median_ms, p99_ms = round(statistics.median(times) * 1000, 2), round(times[len(times) * 99 // 100] * 1000, 2)
-        figures = name, round(done / took), nodes_us, engine_us, median_ms, p99_ms, max(0, expected - arrived)
-        rows.append(dict(zip(COLUMNS[1:], figures, strict=True)))
+        row = name, round(done / elapsed_s), nodes_us, engine_us, median_ms, p99_ms, max(0, expected - arrived)
+        rows.append(dict(zip(COLUMNS[1:], row, strict=True)))
     for each in clients:
         await each.close()
     return rows
@@ -151,15 +151,15 @@ async def _linked(client: Client) -> None:
         await asyncio.sleep(0.05)
 
 
-async def _drive(ask: Callable[[], Awaitable[object]], window: int, seconds: float) -> list[float]:
+async def _drive(operation: Callable[[], Awaitable[object]], window: int, seconds: float) -> list[float]:
     """Keep ``window`` requests in flight for ``seconds``, and return the latency of each."""
     times: list[float] = []
     end = time.monotonic() + seconds
 
     async def one() -> None:
-        while (began := time.monotonic()) < end:
-            await ask()
-            times.append(time.monotonic() - began)
+        while (started_at := time.monotonic()) < end:
+            await operation()
+            times.append(time.monotonic() - started_at)
 
     await asyncio.gather(*(one() for _ in range(window)))
     return times

@@ -55,12 +55,12 @@ class DialectScript:
     Attributes:
         frame: Builds a request from (seq, body, user). The node must answer with a frame that ends with the same
             body. That frame is either the response or a message delivered to the user.
-        greeting: Builds the handshake for a user. The node responds to it.
+        handshake: Builds the handshake for a user. The node responds to it.
     """
 
     protocol: str
     frame: Callable[[int, bytes, str], bytes]
-    greeting: Callable[[str], bytes] = lambda user: b""
+    handshake: Callable[[str], bytes] = lambda user: b""
 
 
 def _hello(user: str) -> bytes:
@@ -102,21 +102,21 @@ The last value is the target for the dialect's speed, as a fraction of the speed
 def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNECTIONS) -> list[Measurement]:
     """Start the nodes and run every comparison."""
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
-    figures = []
+    measurements = []
     with serving(reactor) as compiled, serving(reactor, pure=True) as pure:
         pin(cores()[1])
         try:
             for window in WINDOWS:
-                for name, dialect, own, size, least in COMPARED:
+                for name, dialect, own, size, minimum in COMPARED:
                     sides = ((compiled, dialect), (compiled, own), (pure, own))
                     found = [
                         [cost_us(*side, size, window, connections, seconds * ROUND_SHARE) for side in sides]
                         for _ in range(rounds)
                     ]
-                    figures += _figures(f"{name}, {size} B, {window} in flight", found, least)
+                    measurements += _measurements(f"{name}, {size} B, {window} in flight", found, minimum)
         finally:
             pin(usable)
-    return figures
+    return measurements
 
 
 @contextlib.contextmanager
@@ -138,15 +138,15 @@ def cost_us(server: Server, script: DialectScript, size: int, window: int, conne
     users = [f"{tag}{number:03}" for number in range(connections)]
     sent = [b"".join([script.frame(seq + 1, body, user) for seq in range(window)]) for user in reversed(users)]
     with contextlib.ExitStack() as stack:
-        clients = [stack.enter_context(_greeted(server, script, user)) for user in users]
+        clients = [stack.enter_context(_connected(server, script, user)) for user in users]
         expected: list[bytes] = []
-        began, before_s, count = 0.0, 0.0, 0
-        while not count or time.monotonic() - began < seconds or cpu_s(server.pid) == before_s:
+        started_at, before_s, count = 0.0, 0.0, 0
+        while not count or time.monotonic() - started_at < seconds or cpu_s(server.pid) == before_s:
             for client, data in zip(clients, sent, strict=True):
                 client.sendall(data)
             if not expected:
                 expected = [_bodies(client, body, window) for client in clients]
-                began, before_s = time.monotonic(), cpu_s(server.pid)
+                started_at, before_s = time.monotonic(), cpu_s(server.pid)
                 continue
             for client, data in zip(clients, expected, strict=True):
                 _expect(client, data)
@@ -154,24 +154,24 @@ def cost_us(server: Server, script: DialectScript, size: int, window: int, conne
         return (cpu_s(server.pid) - before_s) / count * 1e6
 
 
-def _figures(name: str, rounds: list[list[float]], least: float) -> list[Measurement]:
+def _measurements(name: str, rounds: list[list[float]], minimum: float) -> list[Measurement]:
     dialect, own, pure = map(statistics.median, zip(*rounds, strict=True))
     to_own, to_pure = (statistics.median([each[side] / each[0] for each in rounds]) for side in (1, 2))
     return [
         Measurement(name, dialect, "µs", beside={"rounds": rounds}),
-        Measurement(f"  to relay's own, {own:.3g} µs", to_own, "times", least=least),
+        Measurement(f"  to relay's own, {own:.3g} µs", to_own, "times", least=minimum),
         Measurement(f"  to relay's own without compiled code, {pure:.3g} µs", to_pure, "times"),
     ]
 
 
 @contextlib.contextmanager
-def _greeted(server: Server, script: DialectScript, user: str) -> Iterator[socket.socket]:
+def _connected(server: Server, script: DialectScript, user: str) -> Iterator[socket.socket]:
     port = int(server.addresses[script.protocol].rpartition(":")[2])
     with socket.create_connection(("127.0.0.1", port), WAIT_S) as client:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        greeting = script.greeting(user)
-        if greeting:
-            client.sendall(greeting)
+        handshake = script.handshake(user)
+        if handshake:
+            client.sendall(handshake)
             _read(client, READ_BYTES)
         yield client
 

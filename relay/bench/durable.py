@@ -34,8 +34,8 @@ from relay.bench.measurement import Measurement
 from relay.bench.server import Server, cores, pin
 from relay.bench.workloads import loads
 
-RATE_LEAST: Final = 0.6
-P50_MOST: Final = 1.5
+RATE_MIN: Final = 0.6
+P50_MAX: Final = 1.5
 MANY: Final = "durable publish, many publishers, to bare commits"
 ONE: Final = "durable publish, one publisher, p50 to a bare commit"
 BARE_S: Final = 0.7
@@ -81,9 +81,9 @@ class Round:
 class BaselineStore:
     """A SQLite file with a table of rowids and blobs."""
 
-    def __init__(self, folder: Path, payload: int) -> None:
+    def __init__(self, directory: Path, payload: int) -> None:
         self._body = os.urandom(payload)
-        self._connection = sqlite3.connect(folder / "bare.db", isolation_level=None)
+        self._connection = sqlite3.connect(directory / "bare.db", isolation_level=None)
         for each in (
             "PRAGMA journal_mode = WAL", "PRAGMA synchronous = FULL", "PRAGMA cache_size = -32768",
             "CREATE TABLE t (id INTEGER PRIMARY KEY, body BLOB)",
@@ -96,9 +96,9 @@ class BaselineStore:
         rows = [(self._body,)] * size
         times = []
         with _pinned():
-            began, cpu = time.perf_counter(), time.process_time()
-            at = began
-            while at - began < seconds:
+            started_at, cpu = time.perf_counter(), time.process_time()
+            at = started_at
+            while at - started_at < seconds:
                 execute("BEGIN IMMEDIATE")
                 many("INSERT INTO t (body) VALUES (?)", rows)
                 execute("COMMIT")
@@ -106,7 +106,7 @@ class BaselineStore:
                 times.append(at - before)
             cpu = time.process_time() - cpu
         done = len(times) * size
-        return BaselineResult(done / (at - began), statistics.median(times) * 1000, cpu / done * 1e6)
+        return BaselineResult(done / (at - started_at), statistics.median(times) * 1000, cpu / done * 1e6)
 
     def close(self) -> None:
         """Close the file."""
@@ -134,27 +134,27 @@ def counted(server: Server) -> tuple[int, int]:
     return int(float(found["relay_store_commits_total"])), int(float(found["relay_store_messages_total"]))
 
 
-def one_round(server: Server, bare: BaselineStore, transport: str, seconds: float, **given: object) -> Round:
+def one_round(server: Server, bare: BaselineStore, transport: str, seconds: float, **options: object) -> Round:
     """Run the four measurements of one round."""
     counts: list[tuple[int, int]] = []
     address = server.addresses[transport]
-    (load,) = loads("durable", address, **{**given, "seconds": seconds, "warmup": 0.3})  # type: ignore[arg-type]  # by name
+    (load,) = loads("durable", address, **{**options, "seconds": seconds, "warmup": 0.3})  # type: ignore[arg-type]  # by name
     many = run(load, server.pid, marked=lambda _: counts.append(counted(server)))
     (commits, messages), (commits_then, messages_then) = counts
     batch = (messages_then - messages) / max(1, commits_then - commits)
-    beside = bare.commits(max(1, round(batch)), BARE_S)
-    alone = {**given, "seconds": ONE_S, "warmup": 0.1, "connections": 1, "window": 1, "channels": 1}
-    (load,) = loads("durable", address, **alone)  # type: ignore[arg-type]  # by name, as above
+    baseline = bare.commits(max(1, round(batch)), BARE_S)
+    single_options = {**options, "seconds": ONE_S, "warmup": 0.1, "connections": 1, "window": 1, "channels": 1}
+    (load,) = loads("durable", address, **single_options)  # type: ignore[arg-type]  # by name, as above
     one = run(load, server.pid)
-    return Round(many, batch, beside, one, bare.commits(1, BARE_S))
+    return Round(many, batch, baseline, one, bare.commits(1, BARE_S))
 
 
-def measure(server: Server, transport: str, seconds: float, payload: int, **given: object) -> list[Measurement]:
+def measure(server: Server, transport: str, seconds: float, payload: int, **options: object) -> list[Measurement]:
     """Run as many rounds as fit in ``seconds``, but at least three, and summarize them."""
-    bare = BaselineStore(server.folder, payload)
+    bare = BaselineStore(server.directory, payload)
     try:
         rounds = [
-            one_round(server, bare, transport, MANY_S, payload=payload, **given)
+            one_round(server, bare, transport, MANY_S, payload=payload, **options)
             for _ in range(max(3, round(seconds / ROUND_S)))
         ]
     finally:
@@ -178,8 +178,8 @@ def measure(server: Server, transport: str, seconds: float, payload: int, **give
         Measurement("messages in a commit of the node", _middle([each.batch for each in rounds]), ""),
         Measurement("bare SQLite in commits as large", _middle([each.bare.rate for each in rounds]), "/s"),
         Measurement("processor time of the node for each", _middle([each.many.cpu_us or 0.0 for each in rounds]), "µs"),
-        Measurement(MANY, _middle(ratios), "x", None, many, RATE_LEAST),
-        Measurement(ONE, _middle(waits), "x", P50_MOST, one),
+        Measurement(MANY, _middle(ratios), "x", None, many, RATE_MIN),
+        Measurement(ONE, _middle(waits), "x", P50_MAX, one),
     ]
 
 

@@ -26,8 +26,8 @@ from relay.wire.files import CHUNK_BYTES, WINDOW_BYTES
 
 SIZE: Final = 2 * 2**30
 KILLS: Final = 10
-RATE_LEAST: Final = 200.0
-TWICE_MOST: Final = (CHUNK_BYTES + WINDOW_BYTES) / 2**20
+RATE_MIN: Final = 200.0
+RESENT_MAX: Final = (CHUNK_BYTES + WINDOW_BYTES) / 2**20
 """The most data that may be resent after a process is killed, in MiB.
 
 It is the size of the chunk that was being received, plus one flow-control window of data that was in flight.
@@ -57,26 +57,26 @@ class _Run:
         self.process.communicate()
 
 
-def measure(reactor: str, say: Callable[[str], object], size: int = SIZE) -> list[Measurement]:
-    """Run the benchmark, reporting each step to ``say``.
+def measure(reactor: str, report: Callable[[str], object], size: int = SIZE) -> list[Measurement]:
+    """Run the benchmark, reporting each step to ``report``.
 
     Raises ``ConfigError`` if the disk has no space for two copies of the file.
     """
     with folder() as at, node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server:
         if shutil.disk_usage(at).free < 2.2 * size:
             raise ConfigError(f"this benchmark needs {2.2 * size / 1e9:.1f} GB in {at.parent}")
-        what = f"{size / 2**30:g} GiB"
-        say(f"writing a file of {what}")
+        size_label = f"{size / 2**30:g} GiB"
+        report(f"writing a file of {size_label}")
         digest = _write(at / NAME, size)
-        say("sending it")
+        report("sending it")
         with _pair(server, at) as (sender, _):
-            began, spent = time.monotonic(), cpu_s(server.pid)
+            started_at, spent = time.monotonic(), cpu_s(server.pid)
             sender[0].until("progress")
             hashed = time.monotonic()
             sender[0].until("sent")
             ended, spent = time.monotonic(), cpu_s(server.pid) - spent
         wrong = _hash(at / "in" / NAME) != digest
-        say(f"sending it again, with {KILLS} kills")
+        report(f"sending it again, with {KILLS} kills")
         before = _read_bytes(server.pid)
         with _pair(server, at) as (sender, receiver):
             for kill in range(KILLS):
@@ -88,10 +88,10 @@ def measure(reactor: str, say: Callable[[str], object], size: int = SIZE) -> lis
         twice = (_read_bytes(server.pid) - before - size) / KILLS / 2**20
         wrong_after_kills = _hash(at / "in" / NAME) != digest
     return [
-        Measurement(f"{what}, from the offer to the disk", size / (ended - hashed) / 1e6, "MB/s", least=RATE_LEAST),
-        Measurement("the same with the sender's start and its hashing", size / (ended - began) / 1e6, "MB/s"),
+        Measurement(f"{size_label}, from the offer to the disk", size / (ended - hashed) / 1e6, "MB/s", least=RATE_MIN),
+        Measurement("the same with the sender's start and its hashing", size / (ended - started_at) / 1e6, "MB/s"),
         Measurement("the node on one core, by processor time", size / max(spent, 0.01) / 1e6, "MB/s"),
-        Measurement(f"sent twice for each of {KILLS} kills, of either side in turn", twice, "MiB", most=TWICE_MOST),
+        Measurement(f"sent twice for each of {KILLS} kills, of either side in turn", twice, "MiB", most=RESENT_MAX),
         Measurement("files with a wrong SHA-256, of two", wrong + wrong_after_kills, "", most=0),
     ]  # fmt: skip
 

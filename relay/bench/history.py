@@ -97,10 +97,10 @@ class Sink:
     def watch(self, overflowed: Callable[[], None], skip_frame: Callable[[int], bytes]) -> None:
         """Do nothing; this peer never overflows."""
 
-    def pause(self, why: str) -> None:
+    def pause(self, reason: str) -> None:
         """Ignore the request to pause reading."""
 
-    def resume(self, why: str) -> None:
+    def resume(self, reason: str) -> None:
         """Ignore the request to resume reading."""
 
     def close(self, reason: int, text: str = "") -> None:
@@ -108,10 +108,10 @@ class Sink:
 
 
 class Node:
-    """An in-process node core. If ``keeps`` is true, channels whose names start with ``kept.`` have history."""
+    """An in-process node core. If ``with_history`` is true, channels whose names start with ``kept.`` have history."""
 
-    def __init__(self, keeps: bool) -> None:
-        rules = (ChannelRule(pattern="kept.**", history=ChannelHistory()),) if keeps else ()
+    def __init__(self, with_history: bool) -> None:
+        rules = (ChannelRule(pattern="kept.**", history=ChannelHistory()),) if with_history else ()
         config = Config(channels=rules)
         clock = Clock()
         flusher = Flusher(lambda function: clock.callLater(0, function))
@@ -160,7 +160,7 @@ class Cost:
 def cost(members: int, answered: bool, rounds: int) -> Cost:
     """Measure the three cases with ``members`` subscribers, and with acknowledgements if ``answered`` is true."""
     without, keeping = Node(False), Node(True)
-    ways = ((without.receive, "plain.c"), (keeping.receive, "plain.c"), (keeping.receive, "kept.c"))
+    variants = ((without.receive, "plain.c"), (keeping.receive, "plain.c"), (keeping.receive, "kept.c"))
     for node, name in ((without, "plain.c"), (keeping, "plain.c"), (keeping, "kept.c")):
         node.join(name, members)
     body = os.urandom(PAYLOAD)
@@ -169,14 +169,14 @@ def cost(members: int, answered: bool, rounds: int) -> Cost:
     gc.disable()
     try:
         for _ in range(rounds + 1):
-            found.append([_turn(receive, name, body, answered) for receive, name in ways])
+            found.append([_turn(receive, name, body, answered) for receive, name in variants])
             gc.collect(0)
     finally:
         gc.enable()
     found.pop(0)  # the first round only fills the history and the caches
-    none, plain, kept = (statistics.median(each) for each in zip(*found, strict=True))
+    none, plain, stored = (statistics.median(each) for each in zip(*found, strict=True))
     more = statistics.median(each[2] - each[1] for each in found)
-    return Cost(members, answered, none, plain, kept, more, statistics.median(each[1] / each[0] for each in found))
+    return Cost(members, answered, none, plain, stored, more, statistics.median(each[1] / each[0] for each in found))
 
 
 def _turn(receive: Callable[[Message], None], name: str, body: bytes, answered: bool) -> float:
@@ -186,23 +186,23 @@ def _turn(receive: Callable[[Message], None], name: str, body: bytes, answered: 
         Message(kinds.PUBLISH, raw.decode(), bytes(bytearray(body)), kinds.RAW, 0, number + 1 if answered else 0)
         for number in range(TURN)
     ]
-    take = messages.pop
-    began = time.process_time()
+    pop = messages.pop
+    started_at = time.process_time()
     for _ in range(TURN):
-        receive(take())  # drop our reference, as a transport does
-    return (time.process_time() - began) / TURN * 1e6
+        receive(pop())  # drop our reference, as a transport does
+    return (time.process_time() - started_at) / TURN * 1e6
 
 
 def measure(seconds: float) -> list[Measurement]:
     """Run all cases in about ``seconds``."""
-    figures = []
+    measurements = []
     rounds = max(5, int(seconds / 4 / 0.08))
     for members, answered in ((0, False), (1, False), (1, True), (100, False)):
         found = cost(members, answered, rounds)
         case = f"{members} member{'' if members == 1 else 's'}, {'answered' if answered else 'not answered'}"
-        figures.append(
+        measurements.append(
             Measurement(f"history in memory, {case}", found.more_us, "µs more", COST_US_MAX, attrs.asdict(found))
         )
         name = f"without history, {case}, to a node that keeps none"
-        figures.append(Measurement(name, found.plain_ratio, "x", PLAIN_RATIO_MAX))
-    return figures
+        measurements.append(Measurement(name, found.plain_ratio, "x", PLAIN_RATIO_MAX))
+    return measurements

@@ -188,11 +188,11 @@ def run_all(
     pids = [pid] if isinstance(pid, int) else list(pid or ())
     ours = any(each.workload in PYTHON_ONLY or not compiled_for(each.address) for each in loads)
     command = _python() if ours else generator()[0]
-    mine = cores()[1]
+    own_cores = cores()[1]
     started = [
         subprocess.Popen(
             [*command, *load.arguments()], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-            preexec_fn=lambda: pin(mine),
+            preexec_fn=lambda: pin(own_cores),
         )
         for load in loads
     ]  # fmt: skip

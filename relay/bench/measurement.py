@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import attrs
 
-QUEUE_RATE_LEAST: Final = 20_000.0
+QUEUE_RATE_MIN: Final = 20_000.0
 """The target number of messages per second that are enqueued, delivered and acknowledged."""
 
 

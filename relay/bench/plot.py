@@ -32,7 +32,7 @@ class _Axis:
         self._low, self._high = low, high if high > low else low + 1
         self._start, self._end = start, end
 
-    def place(self, value: float) -> float:
+    def position(self, value: float) -> float:
         """Return the pixel position of ``value``."""
         if self.log:
             part = math.log10(value / self._low) / math.log10(self._high / self._low)
@@ -86,9 +86,11 @@ def chart(
     ]
     for number, (name, line) in enumerate(lines.items()):
         colour = COLOURS[number % len(COLOURS)]
-        path = " ".join(f"{across.place(a):.1f},{up.place(b):.1f}" for a, b in line)
+        path = " ".join(f"{across.position(a):.1f},{up.position(b):.1f}" for a, b in line)
         parts.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="2"/>')
-        parts += [f'<circle cx="{across.place(a):.1f}" cy="{up.place(b):.1f}" r="3" fill="{colour}"/>' for a, b in line]
+        parts += [
+            f'<circle cx="{across.position(a):.1f}" cy="{up.position(b):.1f}" r="3" fill="{colour}"/>' for a, b in line
+        ]
         columns = max(3, -(-len(lines) // LEGEND_ROWS))
         left = LEFT + number % columns * (570 // columns)
         top = HEIGHT - 32 + number // columns * 18
@@ -101,12 +103,12 @@ def _grid(across: _Axis, up: _Axis) -> list[str]:
     bottom, right = HEIGHT - BOTTOM, WIDTH - RIGHT
     parts = [f'<path d="M{LEFT} {TOP}V{bottom}H{right}" fill="none" stroke="black"/>']
     for value in across.ticks():
-        at = across.place(value)
+        at = across.position(value)
         if LEFT - 1 <= at <= right + 1:
             parts.append(f'<path d="M{at:.1f} {TOP}V{bottom}" stroke="#ddd"/>')
             parts.append(f'<text x="{at:.1f}" y="{bottom + 17}" text-anchor="middle">{short(value)}</text>')
     for value in up.ticks():
-        at = up.place(value)
+        at = up.position(value)
         if TOP - 1 <= at <= bottom + 1:
             parts.append(f'<path d="M{LEFT} {at:.1f}H{right}" stroke="#ddd"/>')
             parts.append(f'<text x="{LEFT - 6}" y="{at + 4:.1f}" text-anchor="end">{short(value)}</text>')

@@ -28,15 +28,15 @@ from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, cpu_s, folder
 from relay.bench.wrk import LARGE_BYTES, WrkResult, backend, counted, start_wrk
 from relay.errors import ConfigError
-from relay.nat.proxy.child_process import found
+from relay.nat.proxy.child_process import find_executable
 
 DRIVERS: Final = ("builtin", "haproxy", "nginx")
 ROUNDS: Final = 3
 CHANGES: Final = 10
 CHANGE_S: Final = 1.1
 """The minimum time between routing changes. It is over a second because nginx is reloaded at most once a second."""
-REQUESTS_LEAST: Final = 60_000
-RATIO_LEAST: Final = 0.3
+REQUESTS_MIN: Final = 60_000
+RATIO_MIN: Final = 0.3
 
 VARIED: Final = """\
 count = 0
@@ -58,7 +58,7 @@ class ProxyNode(NamedTuple):
 
 def measure(reactor: str, seconds: float) -> list[Measurement]:
     """Measure each driver and request type for ``seconds``. Raises ``ConfigError`` if a program is missing."""
-    missing = [each for each in ("wrk", "nginx", "haproxy") if found(each) is None]
+    missing = [each for each in ("wrk", "nginx", "haproxy") if find_executable(each) is None]
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light haproxy")
     ports, turn_s = (free_port(), free_port()), ceil(seconds / ROUNDS)
@@ -69,27 +69,27 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
         varied = _turns(nodes, turn_s, "/", "-s", str(at / "varied.lua"))
         large = _turns(nodes, turn_s, "/large", "-c", "2")
         changed = {driver: _changes(nodes[driver], ports, same[driver][0]) for driver in DRIVERS}
-    figures = []
-    for kind, turns in (("the same request", same), ("every request another", varied)):
-        for driver, (rate, cost_s) in turns.items():
-            figures.append(Measurement(f"{kind}, {driver} ({cost_s * 1e6:.0f} µs each)", rate / 1000, "k/s"))
-        ratio = turns["nginx"][1] / turns["builtin"][1]
-        figures.append(
-            Measurement(f"{kind}, builtin against nginx, by processor time", ratio, "times", least=RATIO_LEAST)
+    measurements = []
+    for kind, rounds in (("the same request", same), ("every request another", varied)):
+        for driver, (rate, cost_s) in rounds.items():
+            measurements.append(Measurement(f"{kind}, {driver} ({cost_s * 1e6:.0f} µs each)", rate / 1000, "k/s"))
+        ratio = rounds["nginx"][1] / rounds["builtin"][1]
+        measurements.append(
+            Measurement(f"{kind}, builtin against nginx, by processor time", ratio, "times", least=RATIO_MIN)
         )
     for driver, (_, cost_s) in large.items():
-        figures.append(
+        measurements.append(
             Measurement(f"answers of 16 MiB, {driver}, by processor time", LARGE_BYTES / cost_s / 1e9, "GB/s")
         )
     for driver, load in changed.items():
         name = f"failed of {load.requests} during {CHANGES} changes, {driver}"
-        figures.append(Measurement(name, load.failed, "requests", most=None if driver == "nginx" else 0))
-    return figures
+        measurements.append(Measurement(name, load.failed, "requests", most=None if driver == "nginx" else 0))
+    return measurements
 
 
 def _turns(nodes: dict[str, ProxyNode], turn_s: int, path: str, *arguments: str) -> dict[str, tuple[float, float]]:
     """Return each driver's median requests per second and CPU seconds per request."""
-    turns: dict[str, list[tuple[float, float]]] = {driver: [] for driver in nodes}
+    rounds: dict[str, list[tuple[float, float]]] = {driver: [] for driver in nodes}
     for _ in range(ROUNDS):
         for driver, node in nodes.items():
             before = cpu_s(node.server.pid)
@@ -98,31 +98,31 @@ def _turns(nodes: dict[str, ProxyNode], turn_s: int, path: str, *arguments: str)
                 raise ConfigError(
                     f"{load.failed} of {load.requests} requests failed with {driver}: {node.server.log()}"
                 )
-            turns[driver].append((load.requests / load.seconds, (cpu_s(node.server.pid) - before) / load.requests))
+            rounds[driver].append((load.requests / load.seconds, (cpu_s(node.server.pid) - before) / load.requests))
     return {
         driver: (statistics.median(rate for rate, _ in each), statistics.median(cost for _, cost in each))
-        for driver, each in turns.items()
+        for driver, each in rounds.items()
     }
 
 
 def _changes(node: ProxyNode, ports: tuple[int, int], rate: float) -> WrkResult:
-    seconds = ceil(max((CHANGES + 2) * CHANGE_S, 1.5 * REQUESTS_LEAST / rate))
-    wrk, began = start_wrk(node.port, seconds, "/"), time.monotonic()
+    seconds = ceil(max((CHANGES + 2) * CHANGE_S, 1.5 * REQUESTS_MIN / rate))
+    wrk, started_at = start_wrk(node.port, seconds, "/"), time.monotonic()
     try:
         for number in range(1, CHANGES + 1):
-            time.sleep(max(0.0, began + number * seconds / (CHANGES + 2) - time.monotonic()))
+            time.sleep(max(0.0, started_at + number * seconds / (CHANGES + 2) - time.monotonic()))
             _set(node.api, ports[number % 2])
     finally:
         load = counted(wrk)
-    if load.requests < REQUESTS_LEAST and not load.failed:
+    if load.requests < REQUESTS_MIN and not load.failed:
         return _changes(node, ports, load.requests / load.seconds)  # the machine has slowed down, so run for longer
     return load
 
 
 def _set(api: int, service: int) -> None:
     body, kind = json.dumps({"table": _table(service)}).encode(), {"Content-Type": "application/json"}
-    asked = urllib.request.Request(f"http://127.0.0.1:{api}/api/v1/proxy.set", body, kind)
-    urllib.request.urlopen(asked, timeout=START_S).close()
+    request = urllib.request.Request(f"http://127.0.0.1:{api}/api/v1/proxy.set", body, kind)
+    urllib.request.urlopen(request, timeout=START_S).close()
 
 
 def _table(port: int) -> dict[str, object]:

@@ -18,7 +18,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from relay.bench.sdk_load import SdkLine, is_plain, open_line
+from relay.bench.sdk_load import SdkConnection, is_plain, open_connection
 from relay.errors import RelayError
 from relay.wire import kinds
 from relay.wire.binary import BinaryDecoder, encode_stream
@@ -43,7 +43,7 @@ class Client(asyncio.Protocol):
 
     Attributes:
         on_message: Receives the node's messages after the handshake.
-        line: The client library's connection, for transports other than TCP and Unix sockets.
+        sdk_connection: The client library's connection, for transports other than TCP and Unix sockets.
     """
 
     def __init__(self, run: Run, hello: dict[str, str]) -> None:
@@ -52,7 +52,7 @@ class Client(asyncio.Protocol):
         self._decoder = BinaryDecoder(1 << 24)
         self._waiting: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self.transport: Any = None
-        self.line: SdkLine | None = None
+        self.sdk_connection: SdkConnection | None = None
         self.on_message: Callable[[Message], None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -61,18 +61,18 @@ class Client(asyncio.Protocol):
         self.transport.write(kinds.PREFACE)
         self.begin()
 
-    def begin(self, line: SdkLine | None = None) -> None:
+    def begin(self, connection: SdkConnection | None = None) -> None:
         """Send the hello frame on a newly opened connection."""
-        self.line = line
+        self.sdk_connection = connection
         hello = Message(kinds.HELLO, body=json.dumps(self._hello).encode(), codec=kinds.JSON)
         self.send(hello)
 
     def data_received(self, data: bytes) -> None:
         """Decode and handle the received frames."""
         for message in self._decoder.receive(data):
-            self.take(message)
+            self.handle_message(message)
 
-    def take(self, message: Message) -> None:
+    def handle_message(self, message: Message) -> None:
         """Handle one frame from the node."""
         if message.kind == kinds.PING:
             self.send(Message(kinds.PONG, seq=message.seq))
@@ -99,15 +99,15 @@ class Client(asyncio.Protocol):
 
     def send(self, message: Message) -> None:
         """Send one frame."""
-        if self.line is None:
+        if self.sdk_connection is None:
             self.transport.write(encode_stream(message))
         else:
-            self.line.send(message)
+            self.sdk_connection.send(message)
 
     def abort(self) -> None:
         """Drop the connection, with a reset in the case of TCP."""
-        if self.line is not None:
-            self.line.abort()
+        if self.sdk_connection is not None:
+            self.sdk_connection.abort()
             return
         sock = self.transport.get_extra_info("socket")
         if sock.family != socket.AF_UNIX:
@@ -118,7 +118,7 @@ class Client(asyncio.Protocol):
         """Wait for the welcome frame, or for the response to a setup request."""
         return await self._waiting
 
-    async def ask(self, message: Message) -> None:
+    async def request(self, message: Message) -> None:
         """Send a setup request and wait for its response."""
         self._waiting = asyncio.get_running_loop().create_future()
         self.send(message)
@@ -128,14 +128,14 @@ class Client(asyncio.Protocol):
 class Run:
     """One run of a workload: its arguments, its counters and the workload implementations."""
 
-    def __init__(self, asked: argparse.Namespace) -> None:
-        self.asked = asked
+    def __init__(self, load: argparse.Namespace) -> None:
+        self.load = load
         self.count = 0
         self.sent = 0
         self.errors = 0
         self.first_error = ""
         self.histogram: Counter[int] = Counter()
-        self._padding: bytes = b"x" * max(0, asked.payload - 16)
+        self._padding: bytes = b"x" * max(0, load.payload - 16)
         self._tasks: list[asyncio.Task[None]] = []
 
     def fail(self, text: str) -> None:
@@ -154,12 +154,12 @@ class Run:
 
     async def connect(self, user: str = "") -> Client:
         """Open a session."""
-        hello = {"token": self.asked.token} if self.asked.token else {"user": user} if user else {}
+        hello = {"token": self.load.token} if self.load.token else {"user": user} if user else {}
         loop = asyncio.get_running_loop()
-        scheme, _, rest = self.asked.address.partition("://")
-        if not is_plain(self.asked.address):
+        scheme, _, rest = self.load.address.partition("://")
+        if not is_plain(self.load.address):
             client = Client(self, hello)
-            open_line(self.asked.address, client.begin, client.take, client.lost)
+            open_connection(self.load.address, client.begin, client.handle_message, client.lost)
         elif scheme == "unix":
             _, client = await loop.create_unix_connection(lambda: Client(self, hello), rest)
         else:
@@ -179,18 +179,18 @@ class Run:
     def pace(self, send: Callable[[int, int], None]) -> None:
         """Call ``send(number, intended_ns)`` repeatedly, at ``rate`` calls per second."""
 
-        async def go() -> None:
-            began = time.monotonic_ns()
+        async def send_paced() -> None:
+            started_at = time.monotonic_ns()
             number = 0
             while True:
-                intended = began + int(number * 1e9 / self.asked.rate)
+                intended = started_at + int(number * 1e9 / self.load.rate)
                 wait_s = (intended - time.monotonic_ns()) / 1e9
                 if wait_s > 0:
                     await asyncio.sleep(wait_s)
                 send(number, intended)
                 number += 1
 
-        self._tasks.append(asyncio.get_running_loop().create_task(go()))
+        self._tasks.append(asyncio.get_running_loop().create_task(send_paced()))
 
     # --- workloads ------------------------------------------------------------------------------------------------
 
@@ -200,85 +200,85 @@ class Run:
         If ``rate`` is set, make that many calls per second in total. Otherwise, keep ``window`` calls in flight on each
         connection.
         """
-        clients = await self.connect_all(self.asked.connections, self.asked.user)
+        clients = await self.connect_all(self.load.connections, self.load.user)
 
         def call(client: Client, seq: int, at_ns: int) -> None:
-            client.send(Message(kinds.PULL, self.asked.procedure, self.body(at_ns), seq=seq))
+            client.send(Message(kinds.PULL, self.load.procedure, self.body(at_ns), seq=seq))
 
         def answered(client: Client) -> Callable[[Message], None]:
-            def again(message: Message) -> None:
+            def on_reply(message: Message) -> None:
                 self.arrived(message)
-                if not self.asked.rate:
+                if not self.load.rate:
                     call(client, message.seq, time.monotonic_ns())
 
-            return again
+            return on_reply
 
         for client in clients:
             client.on_message = answered(client)
-        if self.asked.rate:
+        if self.load.rate:
             self.pace(lambda number, at_ns: call(clients[number % len(clients)], number + 2, at_ns))
             return
         for client in clients:
-            for seq in range(self.asked.window):
+            for seq in range(self.load.window):
                 call(client, seq + 2, time.monotonic_ns())
 
     async def rpc(self) -> None:
         """Run the echo workload with another client as the provider."""
         provider = await self.connect()
-        await provider.ask(Message(kinds.REGISTER, self.asked.procedure, seq=1))
-        provider.on_message = lambda asked: provider.send(Message(kinds.REPLY, body=asked.body, seq=asked.seq))
-        self.asked.window = max(1, self.asked.window // self.asked.connections)
+        await provider.request(Message(kinds.REGISTER, self.load.procedure, seq=1))
+        provider.on_message = lambda load: provider.send(Message(kinds.REPLY, body=load.body, seq=load.seq))
+        self.load.window = max(1, self.load.window // self.load.connections)
         await self.echo()
 
     async def fanout(self) -> None:
         """Publish from one client to many subscribers."""
-        clients = await self.connect_all(self.asked.connections)
+        clients = await self.connect_all(self.load.connections)
         for client in clients:
-            await client.ask(Message(kinds.SUBSCRIBE, self.asked.channel, seq=1))
+            await client.request(Message(kinds.SUBSCRIBE, self.load.channel, seq=1))
         publisher = await self.connect()
 
         def publish(_: int, at_ns: int) -> None:
             self.sent += 1
-            publisher.send(Message(kinds.PUBLISH, self.asked.channel, self.body(at_ns)))
+            publisher.send(Message(kinds.PUBLISH, self.load.channel, self.body(at_ns)))
 
         delivered = [0]
 
         def arrived(message: Message) -> None:
             self.arrived(message)
             delivered[0] += 1
-            if not self.asked.rate and delivered[0] % len(clients) == 0:
+            if not self.load.rate and delivered[0] % len(clients) == 0:
                 publish(0, time.monotonic_ns())
 
         for client in clients:
             client.on_message = arrived
-        if self.asked.rate:
+        if self.load.rate:
             self.pace(publish)
             return
-        for _ in range(self.asked.window):
+        for _ in range(self.load.window):
             publish(0, time.monotonic_ns())
 
     async def push(self) -> None:
         """Send direct messages between pairs of users."""
-        receivers = await self.connect_all(self.asked.connections, f"{self.asked.user}to")
-        senders = await self.connect_all(self.asked.connections, f"{self.asked.user}from")
+        receivers = await self.connect_all(self.load.connections, f"{self.load.user}to")
+        senders = await self.connect_all(self.load.connections, f"{self.load.user}from")
 
         def send(number: int, at_ns: int) -> None:
             self.sent += 1
             pair = number % len(senders)
-            to = {kinds.USER: f"{self.asked.user}to{pair}"}
+            to = {kinds.USER: f"{self.load.user}to{pair}"}
             senders[pair].send(Message(kinds.PUSH, "m", self.body(at_ns), fields=to))
 
         def arrived(message: Message) -> None:
             self.arrived(message)
-            if not self.asked.rate:
+            if not self.load.rate:
                 send(self.sent, time.monotonic_ns())
 
         for receiver in receivers:
             receiver.on_message = arrived
-        if self.asked.rate:
+        if self.load.rate:
             self.pace(send)
             return
-        for number in range(self.asked.window):
+        for number in range(self.load.window):
             send(number, time.monotonic_ns())
 
     async def queue(self) -> None:
@@ -286,26 +286,26 @@ class Run:
 
         The node confirms each enqueued message once it is on disk, and the consumers acknowledge each delivery.
         """
-        name = f"{self.asked.channel}.queue"
-        workers = await self.connect_all(self.asked.connections, f"{self.asked.user}to")
-        producers = await self.connect_all(self.asked.connections, f"{self.asked.user}from")
-        window = max(1, self.asked.window // len(producers))
+        name = f"{self.load.channel}.queue"
+        workers = await self.connect_all(self.load.connections, f"{self.load.user}to")
+        producers = await self.connect_all(self.load.connections, f"{self.load.user}from")
+        window = max(1, self.load.window // len(producers))
 
         def put(producer: Client) -> None:
             self.sent += 1
             body = self.body(time.monotonic_ns())
             producer.send(Message(kinds.PUSH, "m", body, seq=self.sent & 0xFFFF_FFFF, fields={kinds.QUEUE: name}))
 
-        def take(worker: Client) -> Callable[[Message], None]:
-            def taken(message: Message) -> None:
+        def consumer_for(worker: Client) -> Callable[[Message], None]:
+            def on_delivery(message: Message) -> None:
                 self.arrived(message)
                 worker.send(Message(kinds.ACK, name, fields={kinds.OFFSET: message.get(kinds.OFFSET)}))
 
-            return taken
+            return on_delivery
 
         for worker in workers:
-            await worker.ask(Message(kinds.CONSUME, name, seq=1, fields={kinds.CREDITS: window}))
-            worker.on_message = take(worker)
+            await worker.request(Message(kinds.CONSUME, name, seq=1, fields={kinds.CREDITS: window}))
+            worker.on_message = consumer_for(worker)
         for producer in producers:
             producer.on_message = lambda _, producer=producer: put(producer)
             for _ in range(window):
@@ -313,7 +313,7 @@ class Run:
 
     async def store(self) -> None:
         """Publish to channels with history, keeping ``window`` unacknowledged publications in flight in total."""
-        publishers = await self.connect_all(self.asked.connections)
+        publishers = await self.connect_all(self.load.connections)
 
         def publish(publisher: Client, channel: str, waiting: deque[int]) -> None:
             self.sent += 1
@@ -322,7 +322,7 @@ class Run:
             publisher.send(Message(kinds.PUBLISH, channel, self.body(at_ns), seq=self.sent & 0xFFFF_FFFF))
 
         for number, publisher in enumerate(publishers):
-            channel = f"{self.asked.channel}.{number % self.asked.channels}"
+            channel = f"{self.load.channel}.{number % self.load.channels}"
             waiting: deque[int] = deque()
 
             # Acknowledgements arrive in publication order.
@@ -334,7 +334,7 @@ class Run:
                 publish(publisher, channel, waiting)
 
             publisher.on_message = answered
-            for _ in range(max(1, self.asked.window // len(publishers))):
+            for _ in range(max(1, self.load.window // len(publishers))):
                 publish(publisher, channel, waiting)
 
     async def connect_storm(self) -> None:
@@ -342,18 +342,18 @@ class Run:
 
         async def work(number: int) -> None:
             while True:
-                began = time.monotonic_ns()
-                client = await self.connect(f"{self.asked.user}{number}")
+                started_at = time.monotonic_ns()
+                client = await self.connect(f"{self.load.user}{number}")
                 self.count += 1
-                self.histogram[bucket_ns(time.monotonic_ns() - began)] += 1
+                self.histogram[bucket_ns(time.monotonic_ns() - started_at)] += 1
                 client.abort()
 
         loop = asyncio.get_running_loop()
-        self._tasks += [loop.create_task(work(number)) for number in range(self.asked.window)]
+        self._tasks += [loop.create_task(work(number)) for number in range(self.load.window)]
 
     async def idle(self) -> None:
         """Open sessions and leave them idle."""
-        self.count = len(await self.connect_all(self.asked.connections))
+        self.count = len(await self.connect_all(self.load.connections))
 
 
 def _emit(value: object) -> None:
@@ -361,24 +361,25 @@ def _emit(value: object) -> None:
 
 
 async def _measure(run: Run) -> None:
-    asked = run.asked
+    load = run.load
     _emit({"mark": "open"})
-    await asyncio.sleep(asked.warmup)
+    await asyncio.sleep(load.warmup)
     run.histogram.clear()
     _emit({"mark": "begin"})
-    count, sent, cpu, began = run.count, run.sent, time.process_time(), time.monotonic()
-    while (left := began + asked.seconds - time.monotonic()) > 0:
+    count, sent, cpu, started_at = run.count, run.sent, time.process_time(), time.monotonic()
+    while (left := started_at + load.seconds - time.monotonic()) > 0:
         await asyncio.sleep(min(left, 1.0))
-        took = time.monotonic() - began
-        _emit({"progress": {"at_s": took, "rate": (run.count - count) / took}})
-    counted, took, used = run.count - count, time.monotonic() - began, time.process_time() - cpu
+        elapsed_s = time.monotonic() - started_at
+        _emit({"progress": {"at_s": elapsed_s, "rate": (run.count - count) / elapsed_s}})
+    counted, elapsed_s, used = run.count - count, time.monotonic() - started_at, time.process_time() - cpu
     _emit({"mark": "end"})
     from relay.bench.load import PARTS, percentile_us
 
     latency = {name: percentile_us(run.histogram, part) for name, part in PARTS.items()}
     _emit(
         {
-            "count": counted, "seconds": took, "rate": counted / took, "sent": run.sent - sent, "errors": run.errors,
+            "count": counted, "seconds": elapsed_s, "rate": counted / elapsed_s, "sent": run.sent - sent,
+            "errors": run.errors,
             "first_error": run.first_error, "cpu_s": used, "latency_us": latency,
             "histogram_ns": {str(ns): count for ns, count in run.histogram.items()},
         }
@@ -396,14 +397,14 @@ def _arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-async def _main(asked: argparse.Namespace) -> None:
-    run = Run(asked)
+async def _main(load: argparse.Namespace) -> None:
+    run = Run(load)
     workloads = {
         "echo": run.echo, "rpc": run.rpc, "fanout": run.fanout, "push": run.push, "connect": run.connect_storm,
         "idle": run.idle, "queue": run.queue, "store": run.store,
     }  # fmt: skip
-    workload = workloads.get(asked.workload)
-    if workload is None or asked.dialect != "relay":
+    workload = workloads.get(load.workload)
+    if workload is None or load.dialect != "relay":
         raise RelayError("the Python generator does not support this workload or protocol: install Go")
     await workload()
     await _measure(run)
@@ -411,7 +412,7 @@ async def _main(asked: argparse.Namespace) -> None:
 
 def main() -> None:
     """Parse the command line and run the workload."""
-    asked = _arguments()
+    load = _arguments()
     try:
         import uvloop
 
@@ -420,7 +421,7 @@ def main() -> None:
         runner = asyncio.Runner()
     try:
         with runner:
-            runner.run(_main(asked))
+            runner.run(_main(load))
     except (RelayError, OSError) as error:
         sys.exit(f"load: {error}")
 

@@ -105,7 +105,7 @@ class InProcessLoad(Target):
     def measure(self, outstanding: int, payload: int, seconds: float, warmup: float) -> dict[str, Any]:
         """Have the leader run its load once."""
         before = sum(map(cpu_s, self.pids))
-        found = _ask(self._leader, f"load {warmup} {seconds} {outstanding} {payload}")
+        found = _command(self._leader, f"load {warmup} {seconds} {outstanding} {payload}")
         cpu = sum(map(cpu_s, self.pids)) - before
         commits = max(1, found["count"]) * (warmup + seconds) / seconds
         errors = sum(found["errors"].values())
@@ -120,14 +120,14 @@ class InProcessLoad(Target):
     def _find_leader(self) -> subprocess.Popen[str]:
         until = time.monotonic() + LEADER_S
         while time.monotonic() < until:
-            leaders = {_ask(process, "status")["leader"] for process in self._processes}
+            leaders = {_command(process, "status")["leader"] for process in self._processes}
             if len(leaders) == 1 and leaders != {0}:
                 return self._processes[int(leaders.pop()) - 1]
             time.sleep(0.05)
         raise ConfigError("the nodes did not elect a leader")
 
 
-def _ask(process: subprocess.Popen[str], command: str) -> dict[str, Any]:
+def _command(process: subprocess.Popen[str], command: str) -> dict[str, Any]:
     assert process.stdin is not None and process.stdout is not None
     process.stdin.write(command + "\n")
     process.stdin.flush()
@@ -158,9 +158,9 @@ def _sections(at: Path) -> list[dict[str, Any]]:
 
 
 def _check_generator() -> None:
-    why = generator()[1]
-    if why:
-        raise ToolNotInstalled(f"only the compiled generator writes keys: {why}")
+    reason = generator()[1]
+    if reason:
+        raise ToolNotInstalled(f"only the compiled generator writes keys: {reason}")
 
 
 @contextlib.contextmanager
@@ -171,15 +171,22 @@ def relay_nodes(reactor: str) -> Iterator[Target]:
         twistd = shutil.which("twistd", path=str(Path(sys.executable).parent)) or "twistd"
         waiting, urls = [], []
         for number, config in enumerate(_sections(at), 1):
-            port, place = free_port(), at / f"s{number}"
-            place.mkdir()
+            port, node_directory = free_port(), at / f"s{number}"
+            node_directory.mkdir()
             listener = {"name": "stream", "address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["relay"]}
             timing = {"drain_s": 0.0, "close_timeout_s": 0.2}
             config.update(listeners=[listener], reactor=reactor, timing=timing, log={"level": "warn"})
-            (place / "relay.json").write_text(json.dumps(config))
-            argv = [sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={place}/relay.json"]
+            (node_directory / "relay.json").write_text(json.dumps(config))
+            argv = [
+                sys.executable,
+                twistd,
+                "--nodaemon",
+                "--pidfile=",
+                "relay",
+                f"--config={node_directory}/relay.json",
+            ]
             urls.append(f"tcp://127.0.0.1:{port}")
-            waiting.append(Server(argv, {"tcp": urls[-1]}, place, pinned=False))
+            waiting.append(Server(argv, {"tcp": urls[-1]}, node_directory, pinned=False))
         servers = [stack.enter_context(each) for each in waiting]
         yield ExternalLoad("relay", "put", servers, urls[_relay_leader(urls) - 1])
 
@@ -187,7 +194,7 @@ def relay_nodes(reactor: str) -> Iterator[Target]:
 def _relay_leader(urls: Sequence[str]) -> int:
     """Wait for a leader and return its node ID."""
 
-    async def look() -> int:
+    async def find_leader() -> int:
         until = time.monotonic() + LEADER_S
         async with await connect(urls[0]) as client:
             while time.monotonic() < until:
@@ -198,7 +205,7 @@ def _relay_leader(urls: Sequence[str]) -> int:
                 await asyncio.sleep(POLL_S)
         raise ConfigError("the nodes did not elect a leader")
 
-    return asyncio.run(look())
+    return asyncio.run(find_leader())
 
 
 @contextlib.contextmanager
@@ -232,10 +239,10 @@ def log_nodes(reactor: str) -> Iterator[Target]:
 @contextlib.contextmanager
 def etcd_nodes(_: str) -> Iterator[Target]:
     """Run three etcd nodes with default settings. Raises ``ToolNotInstalled``."""
-    lacking = [name for name in ("etcd", "etcdctl") if shutil.which(name) is None]
-    if lacking:
+    missing = [name for name in ("etcd", "etcdctl") if shutil.which(name) is None]
+    if missing:
         raise ToolNotInstalled(
-            f"not installed: {', '.join(lacking)}; Debian's packages are etcd-server and etcd-client"
+            f"not installed: {', '.join(missing)}; Debian's packages are etcd-server and etcd-client"
         )
     _check_generator()
     with folder() as at, contextlib.ExitStack() as stack:
@@ -243,16 +250,16 @@ def etcd_nodes(_: str) -> Iterator[Target]:
         members = ",".join(f"n{number}=http://127.0.0.1:{port}" for number, port in enumerate(peers))
         servers = []
         for number in range(NODES):
-            place = at / f"n{number}"
-            place.mkdir()
+            node_directory = at / f"n{number}"
+            node_directory.mkdir()
             client, peer = f"http://127.0.0.1:{clients[number]}", f"http://127.0.0.1:{peers[number]}"
             argv = [
-                "etcd", f"--name=n{number}", f"--data-dir={place}/data", "--initial-cluster-state=new",
+                "etcd", f"--name=n{number}", f"--data-dir={node_directory}/data", "--initial-cluster-state=new",
                 f"--initial-cluster={members}", f"--listen-client-urls={client}", f"--advertise-client-urls={client}",
                 f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", "--log-level=error",
             ]  # fmt: skip
             # Wait for the addresses later, because the first node cannot serve clients alone.
-            servers.append(stack.enter_context(Server(argv, {}, place, pinned=False)))
+            servers.append(stack.enter_context(Server(argv, {}, node_directory, pinned=False)))
         addresses = [f"127.0.0.1:{port}" for port in clients]
         yield ExternalLoad("etcd", "etcd", servers, f"tcp://{_etcd_leader(addresses)}")
 
@@ -317,7 +324,7 @@ def _median(found: list[dict[str, Any]]) -> dict[str, Any]:
     return {**middle, "rate_min": min(rates), "rate_max": max(rates), "errors": errors, "first_error": first}
 
 
-def table(figures: dict[str, Any]) -> list[str]:
+def table(results: dict[str, Any]) -> list[str]:
     """Format the results as lines of a text table."""
     lines = [
         f"{'outstanding':>11}  {'server':12} {'commits/s':>10} {'least':>9} {'most':>9} {'p50 ms':>8} {'p99 ms':>8} "
@@ -327,7 +334,7 @@ def table(figures: dict[str, Any]) -> list[str]:
         f"{row['outstanding']:11}  {row['server']:12} {row['rate']:10,.0f} {row['rate_min']:9,.0f} "
         f"{row['rate_max']:9,.0f} {row['p50_ms']:8.2f} {row['p99_ms']:8.2f} {row['cpu_us']:28.0f}"
         + (f"  {row['errors']} errors: {row['first_error']}" if row["errors"] else "")
-        for row in figures["rows"]
+        for row in results["rows"]
     ]
-    lines += [f"{name}: missing: {why}" for name, why in figures["missing"].items()]
+    lines += [f"{name}: missing: {reason}" for name, reason in results["missing"].items()]
     return lines

@@ -95,11 +95,11 @@ class Load:
             if now < self._until and error is None:
                 self._propose()
             elif not self._waiting:
-                self._tell()
+                self._report_results()
 
         self._group.propose(self._data, done)
 
-    def _tell(self) -> None:
+    def _report_results(self) -> None:
         found = sorted(self._latencies) or [0.0]
         self._report(
             {
@@ -143,19 +143,19 @@ def main(path: str) -> int:
     from twisted.internet import reactor as installed
 
     reactor: Any = installed
-    there: list[MultiRaft] = []
+    started_nodes: list[MultiRaft] = []
 
-    def tell(what: object) -> None:
-        commands.sendLine(json.dumps(what).encode())
+    def report(value: object) -> None:
+        commands.sendLine(json.dumps(value).encode())
 
     def line(words: list[str]) -> None:
         if words[0] == "status":
-            tell({"leader": there[0].groups[GROUP].leader if there else 0})
+            report({"leader": started_nodes[0].groups[GROUP].leader if started_nodes else 0})
         elif words[0] == "load":
-            Load(there[0], float(words[1]), float(words[2]), int(words[3]), int(words[4]), tell)
+            Load(started_nodes[0], float(words[1]), float(words[2]), int(words[3]), int(words[4]), report)
 
     def started(groups: MultiRaft) -> None:
-        there.append(groups)
+        started_nodes.append(groups)
         shorten_switch_interval()
         gc.collect()
         gc.freeze()

@@ -36,10 +36,10 @@ from relay.wire.handshake import Hello, SubscribeOptions, write
 from relay.wire.message import Message
 
 PUBLICATIONS: Final = 10_000
-RECOVERY_MS_MOST: Final = 200.0
+RECOVERY_MS_MAX: Final = 200.0
 QUEUES: Final = 100_000
-START_S_MOST: Final = 3.0
-RSS_MB_MOST: Final = 300.0
+START_S_MAX: Final = 3.0
+RSS_MB_MAX: Final = 300.0
 PAYLOAD: Final = 200
 WAIT_S: Final = 60.0
 FILL: Final = 10_000
@@ -66,18 +66,18 @@ async def _awaited(drive: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
     return await drive(run)
 
 
-async def _count(client: Client, kind: int, wanted: int, begin: Callable[[], None]) -> None:
-    """Call ``begin()``, and then wait for ``wanted`` messages of ``kind``."""
+async def _count(client: Client, kind: int, expected: int, begin: Callable[[], None]) -> None:
+    """Call ``begin()``, and then wait for ``expected`` messages of ``kind``."""
     done = asyncio.get_running_loop().create_future()
     count = 0
 
-    def took(message: Message) -> None:
+    def received(message: Message) -> None:
         nonlocal count
         count += message.kind == kind
-        if count == wanted and not done.done():
+        if count == expected and not done.done():
             done.set_result(None)
 
-    client.on_message = took
+    client.on_message = received
     begin()
     await done
 
@@ -99,20 +99,20 @@ class RecoveryClient(asyncio.Protocol):
     def __init__(self, channel: str, done: asyncio.Future[float]) -> None:
         self._channel = channel
         self._done = done
-        self._held = b""
+        self._buffer = b""
         self._events = 0
-        self._began = 0.0
+        self._started_at = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the timer, and send the handshake and subscription together."""
         assert isinstance(transport, asyncio.WriteTransport)
-        self._began = time.perf_counter()
+        self._started_at = time.perf_counter()
         subscribe = write(kinds.SUBSCRIBE, SubscribeOptions(last=PUBLICATIONS), 1, self._channel)
         transport.write(kinds.PREFACE + encode_stream(write(kinds.HELLO, Hello())) + encode_stream(subscribe))
 
     def data_received(self, data: bytes) -> None:
         """Count complete event frames, and finish when all have arrived."""
-        data = self._held + data
+        data = self._buffer + data
         at, size = 0, len(data)
         while at + LENGTH_BYTES < size:
             end = at + LENGTH_BYTES + int.from_bytes(data[at : at + LENGTH_BYTES])
@@ -123,16 +123,16 @@ class RecoveryClient(asyncio.Protocol):
             if kind in (kinds.ERROR, kinds.GOODBYE) and not self._done.done():
                 self._done.set_exception(RelayError(repr(data[at:end])))
             at = end
-        self._held = data[at:]
+        self._buffer = data[at:]
         if self._events == PUBLICATIONS and not self._done.done():
-            self._done.set_result((time.perf_counter() - self._began) * 1000)
+            self._done.set_result((time.perf_counter() - self._started_at) * 1000)
 
 
 async def _recover(run: Run, channel: str) -> float:
     """Return the milliseconds from connecting to receiving the last event."""
     loop = asyncio.get_running_loop()
     done: asyncio.Future[float] = loop.create_future()
-    host, _, port = run.asked.address.partition("://")[2].rpartition(":")
+    host, _, port = run.load.address.partition("://")[2].rpartition(":")
     transport, _ = await loop.create_connection(lambda: RecoveryClient(channel, done), host, int(port))
     try:
         return await done
@@ -153,12 +153,12 @@ def recovery(server: Server, rounds: int = 7) -> list[Measurement]:
             before = cpu_s(server.pid)
             found[kind].append(_driven(address, lambda run, channel=channel: _recover(run, channel)))  # type: ignore[misc]
             cpu[kind].append((cpu_s(server.pid) - before) * 1000)
-    figures = []
+    measurements = []
     for kind, times in found.items():
         name = f"recovery of {PUBLICATIONS:,}, {kind}"
-        figures.append(Measurement(name, statistics.median(times), "ms", RECOVERY_MS_MOST, {"all_ms": times}))
-        figures.append(Measurement(f"{name}: processor time of the node", statistics.mean(cpu[kind]), "ms"))
-    return figures
+        measurements.append(Measurement(name, statistics.median(times), "ms", RECOVERY_MS_MAX, {"all_ms": times}))
+        measurements.append(Measurement(f"{name}: processor time of the node", statistics.mean(cpu[kind]), "ms"))
+    return measurements
 
 
 def fill(data: Path) -> None:
@@ -179,7 +179,7 @@ def fill(data: Path) -> None:
     store.stop()
 
 
-async def _take(run: Run) -> None:
+async def _consume(run: Run) -> None:
     client = await run.connect()
     consume = Message(kinds.CONSUME, f"many.{QUEUES - 1}", seq=1, fields={kinds.CREDITS: 1})
     await _count(client, kinds.PUSH, 1, lambda: client.send(consume))
@@ -190,21 +190,21 @@ def queues(reactor: str) -> list[Measurement]:
     """Measure start-up with many stored queues, compared with an empty store."""
     with node(reactor) as server:
         empty = {"start_s": server.start_s, "cpu_s": cpu_s(server.pid), "mb": resident_bytes(server.pid) / 2**20}
-    began = 0.0
+    started_at = 0.0
 
     def prepared(data: Path) -> None:
-        nonlocal began
+        nonlocal started_at
         fill(data)
-        began = time.monotonic()
+        started_at = time.monotonic()
 
     with node(reactor, prepare=prepared) as server:
-        _driven(server.addresses["tcp"], _take)
-        took = time.monotonic() - began
+        _driven(server.addresses["tcp"], _consume)
+        elapsed_s = time.monotonic() - started_at
         cpu = cpu_s(server.pid)
         megabytes = resident_bytes(server.pid) / 2**20
-    beside = {"node_cpu_s": cpu, "empty": empty}
+    details = {"node_cpu_s": cpu, "empty": empty}
     return [
-        Measurement(f"start with {QUEUES:,} queues, to the first delivery", took, "s", START_S_MOST, beside),
-        Measurement("the same, processor time of the node", cpu, "s", START_S_MOST),
-        Measurement("resident then", megabytes, "MB", RSS_MB_MOST, {"empty_mb": empty["mb"]}),
+        Measurement(f"start with {QUEUES:,} queues, to the first delivery", elapsed_s, "s", START_S_MAX, details),
+        Measurement("the same, processor time of the node", cpu, "s", START_S_MAX),
+        Measurement("resident then", megabytes, "MB", RSS_MB_MAX, {"empty_mb": empty["mb"]}),
     ]

@@ -29,49 +29,49 @@ from relay.wire.rooms import State
 PLAYERS: Final = 16
 DELAY_S: Final = 0.03
 LOSS: Final = 0.03
-CORE_PERCENT_MOST: Final = 15.0
-P99_MS_MOST: Final = 150.0
+CORE_PERCENT_MAX: Final = 15.0
+P99_MS_MAX: Final = 150.0
 SETTLE_S: Final = 1.0
 DATAGRAM_BYTES_MAX: Final = 2048
 SETTINGS: Final[dict[str, object]] = {"rooms": {"classes": ["relay.bench.rooms_game:Field"]}}
 
-Place = tuple[str, int]
+Address = tuple[str, int]
 
 
 def measure(reactor: str, seconds: float) -> list[Measurement]:
     """Start a node per transport and run each measurement for ``seconds``."""
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
-    figures = []
+    measurements = []
     for transport in ("ws", "udp", "kcp-game"):
         with node(reactor, transport=transport, more=SETTINGS) as server:
             pin(cores()[1])
             try:
-                figures += asyncio.run(_figures(server, transport, seconds))
+                measurements += asyncio.run(_measurements(server, transport, seconds))
             finally:
                 pin(usable)
-    return figures
+    return measurements
 
 
-async def _figures(server: Server, transport: str, seconds: float) -> list[Measurement]:
+async def _measurements(server: Server, transport: str, seconds: float) -> list[Measurement]:
     url = server.addresses[transport] + ("?form=json" if transport == "ws" else "")
     async with _game(url, 20) as game:
-        before, began = cpu_s(server.pid), time.monotonic()
+        before, started_at = cpu_s(server.pid), time.monotonic()
         await asyncio.sleep(seconds)
-        percent = 100 * (cpu_s(server.pid) - before) / (time.monotonic() - began)
-    figures = [Measurement(f"{PLAYERS} players by {transport}", percent, "% of a core", most=CORE_PERCENT_MOST)]
+        percent = 100 * (cpu_s(server.pid) - before) / (time.monotonic() - started_at)
+    measurements = [Measurement(f"{PLAYERS} players by {transport}", percent, "% of a core", most=CORE_PERCENT_MAX)]
     if transport == "ws":
-        return figures
+        return measurements
     port = int(url.partition("?")[0].rpartition(":")[2])
-    with contextlib.closing(LossyProxy(port)) as way:
-        async with _game(url.replace(f":{port}", f":{way.port}"), 4) as game:
-            used, began = time.process_time(), time.monotonic()
+    with contextlib.closing(LossyProxy(port)) as proxy:
+        async with _game(url.replace(f":{port}", f":{proxy.port}"), 4) as game:
+            used, started_at = time.process_time(), time.monotonic()
             await asyncio.sleep(seconds)
-            percent = 100 * (time.process_time() - used) / (time.monotonic() - began)
+            percent = 100 * (time.process_time() - used) / (time.monotonic() - started_at)
     delays = sorted(game.delays)
     name = f"input to the others' picture by {transport}, {len(delays)} times,"
     return [
-        *figures, Measurement(f"{name} p50", 1000 * delays[len(delays) // 2], "ms"),
-        Measurement(f"{name} p99", 1000 * delays[len(delays) * 99 // 100], "ms", most=P99_MS_MOST),
+        *measurements, Measurement(f"{name} p50", 1000 * delays[len(delays) // 2], "ms"),
+        Measurement(f"{name} p99", 1000 * delays[len(delays) * 99 // 100], "ms", most=P99_MS_MAX),
         Measurement("meanwhile the players' process; near 100 it adds to the delay", percent, "% of a core"),
     ]  # fmt: skip
 
@@ -131,7 +131,7 @@ class LossyProxy:
     def __init__(self, port: int) -> None:
         self._loop = asyncio.get_running_loop()
         self._node = "127.0.0.1", port
-        self._upstreams: dict[Place, socket.socket] = {}
+        self._upstreams: dict[Address, socket.socket] = {}
         self._listener = self._open(self._from_client)
         self.port: int = self._listener.getsockname()[1]
 
@@ -141,24 +141,24 @@ class LossyProxy:
             self._loop.remove_reader(each)
             each.close()
 
-    def _open(self, received: Callable[[bytes, Place], None]) -> socket.socket:
-        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        made.setblocking(False)
-        made.bind(("127.0.0.1", 0))
+    def _open(self, received: Callable[[bytes, Address], None]) -> socket.socket:
+        sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        sock.setblocking(False)
+        sock.bind(("127.0.0.1", 0))
 
         def read() -> None:
             with contextlib.suppress(BlockingIOError):
                 while True:
-                    received(*made.recvfrom(DATAGRAM_BYTES_MAX))
+                    received(*sock.recvfrom(DATAGRAM_BYTES_MAX))
 
-        self._loop.add_reader(made, read)
-        return made
+        self._loop.add_reader(sock, read)
+        return sock
 
-    def _from_client(self, data: bytes, client: Place) -> None:
+    def _from_client(self, data: bytes, client: Address) -> None:
         if client not in self._upstreams:
             self._upstreams[client] = self._open(lambda answer, _: self._pass(self._listener, answer, client))
         self._pass(self._upstreams[client], data, self._node)
 
-    def _pass(self, way: socket.socket, data: bytes, to: Place) -> None:
+    def _pass(self, sock: socket.socket, data: bytes, to: Address) -> None:
         if random.random() >= LOSS:
-            self._loop.call_later(DELAY_S, lambda: way.fileno() < 0 or way.sendto(data, to))
+            self._loop.call_later(DELAY_S, lambda: sock.fileno() < 0 or sock.sendto(data, to))

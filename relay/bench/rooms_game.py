@@ -10,7 +10,7 @@ from msgspec import Struct
 from relay.rooms import Member, Room
 
 SIZE: Final = 1600
-SIGHT: Final = 700
+VIEW_RADIUS: Final = 700
 THINGS: Final = 150
 SPEED: Final = 10.0
 
@@ -37,10 +37,10 @@ class Field(Room):
 
     def created(self) -> None:
         self._directions: dict[str, tuple[float, float]] = {}
-        self.state = {"players": {}, "things": {str(number): Thing(*_somewhere()) for number in range(THINGS)}}
+        self.state = {"players": {}, "things": {str(number): Thing(*_random_position()) for number in range(THINGS)}}
 
     def joined(self, player: Member) -> None:
-        self.state["players"][player.id] = Player(*_somewhere())
+        self.state["players"][player.id] = Player(*_random_position())
         self._directions[player.id] = 1.0, 0.0
 
     def left(self, player: Member, reason: str) -> None:
@@ -54,12 +54,12 @@ class Field(Room):
         for member, each in self.state["players"].items():
             dx, dy = self._directions[member]
             each.x, each.y = round((each.x + dx * SPEED) % SIZE, 1), round((each.y + dy * SPEED) % SIZE, 1)
-        self.state["things"][str(tick % THINGS)] = Thing(*_somewhere())
+        self.state["things"][str(tick % THINGS)] = Thing(*_random_position())
 
     def view(self, member: Member) -> object:
         own = self.state["players"][member.id]
-        return {"players": self.state["players"], "things": self.near(self.state["things"], own.x, own.y, SIGHT)}
+        return {"players": self.state["players"], "things": self.near(self.state["things"], own.x, own.y, VIEW_RADIUS)}
 
 
-def _somewhere() -> tuple[int, int]:
+def _random_position() -> tuple[int, int]:
     return random.randrange(SIZE), random.randrange(SIZE)

@@ -28,19 +28,19 @@ def is_plain(address: str) -> bool:
     return address.partition("://")[0] in PLAIN and "?" not in address
 
 
-class SdkLine:
+class SdkConnection:
     """Converts between bytes and messages on one connection.
 
     It takes the place of the client library's ``TransportAdapter``.
     """
 
-    def __init__(self, framing: Framing, opened: Callable[[SdkLine], None], received: Callable[[Message], None],
+    def __init__(self, framing: Framing, opened: Callable[[SdkConnection], None], received: Callable[[Message], None],
                  lost: Callable[[str], None]) -> None:  # fmt: skip
         self._framing = framing
         self._opened = opened
         self._received = received
         self._lost = lost
-        self._begun = False
+        self._started = False
         self.transport: Any = None
 
     def send(self, message: Message) -> None:
@@ -52,8 +52,8 @@ class SdkLine:
         self.transport.abort()
 
     def _begin(self) -> None:
-        if self._framing.ready and not self._begun:
-            self._begun = True
+        if self._framing.ready and not self._started:
+            self._started = True
             self._opened(self)
 
     # --- called by the client library's transports --------------------------------------------------------------------
@@ -81,7 +81,7 @@ class SdkLine:
         if framing.failed is not None:
             self._lost(str(framing.failed))
 
-    def writable(self, yes: bool) -> None:
+    def writable(self, is_writable: bool) -> None:
         """Ignore backpressure; the workload's window already limits the data in flight."""
 
     def lost(self, reason: str) -> None:
@@ -89,8 +89,11 @@ class SdkLine:
         self._lost(reason)
 
 
-def open_line(
-    address: str, opened: Callable[[SdkLine], None], received: Callable[[Message], None], lost: Callable[[str], None]
+def open_connection(
+    address: str,
+    opened: Callable[[SdkConnection], None],
+    received: Callable[[Message], None],
+    lost: Callable[[str], None],
 ) -> None:
     """Start connecting to ``address``, a client library URL. Raises ``ConfigError``."""
     loop = asyncio.get_running_loop()
@@ -99,5 +102,5 @@ def open_line(
     )
     found = parse(address)
     # Typed as Any because it stands in for a TransportAdapter.
-    line: Any = SdkLine(framing_for(found, options, os.urandom), opened, received, lost)
-    AsyncioRuntime(loop, options).open(found, line)
+    connection: Any = SdkConnection(framing_for(found, options, os.urandom), opened, received, lost)
+    AsyncioRuntime(loop, options).open(found, connection)

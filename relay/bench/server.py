@@ -82,10 +82,10 @@ class Server:
         start_s: The time from starting the process to its first accepted connection.
     """
 
-    def __init__(self, argv: Sequence[str], addresses: dict[str, str], folder: Path, pinned: bool = True) -> None:
+    def __init__(self, argv: Sequence[str], addresses: dict[str, str], directory: Path, pinned: bool = True) -> None:
         self.argv = list(argv)
         self.addresses = addresses
-        self.folder = folder
+        self.directory = directory
         self.start_s = 0.0
         self._pinned = pinned
         self._process: subprocess.Popen[bytes] | None = None
@@ -102,23 +102,23 @@ class Server:
 
     def log(self) -> str:
         """Return the server's standard output and standard error."""
-        return (self.folder / "log").read_text("utf-8", "replace")
+        return (self.directory / "log").read_text("utf-8", "replace")
 
     def __enter__(self) -> Server:
-        mine = cores()[0]
-        began = time.monotonic()
-        with (self.folder / "log").open("wb") as log:
+        own_cores = cores()[0]
+        started_at = time.monotonic()
+        with (self.directory / "log").open("wb") as log:
             self._process = subprocess.Popen(
-                self.argv, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                preexec_fn=(lambda: pin(mine)) if self._pinned else None,
+                self.argv, cwd=self.directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                preexec_fn=(lambda: pin(own_cores)) if self._pinned else None,
             )  # fmt: skip
         for address in self.addresses.values():
             while not is_open(address):
-                if self._process.poll() is not None or time.monotonic() - began > START_S:
+                if self._process.poll() is not None or time.monotonic() - started_at > START_S:
                     self.__exit__()
                     raise ConfigError(f"{self.argv[0]} did not start: {self.log()[-1000:]}")
                 time.sleep(0.005)
-            self.start_s = self.start_s or time.monotonic() - began
+            self.start_s = self.start_s or time.monotonic() - started_at
         return self
 
     def __exit__(self, *_: object) -> None:

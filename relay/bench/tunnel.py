@@ -28,7 +28,7 @@ from relay.bench.ports import free_port
 from relay.bench.server import Server, cores, cpu_s, folder, node
 from relay.bench.wrk import LARGE_BYTES, backend, counted, start_wrk
 from relay.errors import ConfigError
-from relay.nat.proxy.child_process import found
+from relay.nat.proxy.child_process import find_executable
 
 ROUNDS: Final = 3
 RELAY: Final = (sys.executable, "-c", "from relay.cli.main import main; main()")
@@ -53,33 +53,37 @@ class TunnelSetup(NamedTuple):
 
 def measure(reactor: str, seconds: float) -> list[Measurement]:
     """Measure each setup and load for ``seconds``. Raises ``ConfigError`` if a program is missing."""
-    missing = [each for each in ("wrk", "nginx") if found(each) is None]
+    missing = [each for each in ("wrk", "nginx") if find_executable(each) is None]
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light")
-    ports, figures = (free_port(), free_port()), []
+    ports, measurements = (free_port(), free_port()), []
     with folder() as at, backend(at, ports), contextlib.ExitStack() as stack:
-        ways = {"relay": stack.enter_context(_relay(reactor, ports[0])), "no tunnel": TunnelSetup(ports[0])}
-        if found("frps") and found("frpc"):
-            ways["frp"] = stack.enter_context(_frp(ports[0]))
-        for name, arguments, worth, unit, least in LOADS:
-            turns = [[_turn(way, ceil(seconds / ROUNDS), arguments) for way in ways.values()] for _ in range(ROUNDS)]
-            for label, own in zip(ways, zip(*turns, strict=True), strict=True):
-                rate, *alone = (statistics.median(each) * worth for each in zip(*own, strict=True))
-                figures.append(Measurement(f"{name}, {label}", rate, unit, least=least if label == "relay" else None))
-                for side, value in zip(("server", "client"), alone, strict=False):
-                    figures.append(Measurement(f"    its {side} on one core, by processor time", value, unit))
-    return figures
+        setups = {"relay": stack.enter_context(_relay(reactor, ports[0])), "no tunnel": TunnelSetup(ports[0])}
+        if find_executable("frps") and find_executable("frpc"):
+            setups["frp"] = stack.enter_context(_frp(ports[0]))
+        for name, arguments, scale, unit, minimum in LOADS:
+            rounds = [
+                [_turn(setup, ceil(seconds / ROUNDS), arguments) for setup in setups.values()] for _ in range(ROUNDS)
+            ]
+            for label, own in zip(setups, zip(*rounds, strict=True), strict=True):
+                rate, *per_core_rates = (statistics.median(each) * scale for each in zip(*own, strict=True))
+                measurements.append(
+                    Measurement(f"{name}, {label}", rate, unit, least=minimum if label == "relay" else None)
+                )
+                for side, value in zip(("server", "client"), per_core_rates, strict=False):
+                    measurements.append(Measurement(f"    its {side} on one core, by processor time", value, unit))
+    return measurements
 
 
-def _turn(way: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[float]:
+def _turn(setup: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[float]:
     """Run wrk once. Return the requests per second, followed by the requests per CPU second of each process."""
-    before = [cpu_s(pid) for pid in way.pids]
-    load = counted(start_wrk(way.port, seconds, *arguments))
+    before = [cpu_s(pid) for pid in setup.pids]
+    load = counted(start_wrk(setup.port, seconds, *arguments))
     if not load.requests:
         raise ConfigError(f"no request ended within {seconds} s: the machine is too busy; increase --seconds")
     if load.failed:
         raise ConfigError(f"{load.failed} of {load.requests} requests failed")
-    spent = [max(cpu_s(pid) - began, 0.01) for pid, began in zip(way.pids, before, strict=True)]
+    spent = [max(cpu_s(pid) - started_at, 0.01) for pid, started_at in zip(setup.pids, before, strict=True)]
     return [load.requests / each for each in (load.seconds, *spent)]
 
 
@@ -117,4 +121,4 @@ def _frp(service: int) -> Iterator[TunnelSetup]:
 
 def _with_file(at: Path, program: str, settings: dict[str, object]) -> list[str]:
     (at / f"{program}.json").write_text(json.dumps(settings | {"log": {"level": "warn"}}))
-    return [str(found(program)), "-c", str(at / f"{program}.json")]
+    return [str(find_executable(program)), "-c", str(at / f"{program}.json")]

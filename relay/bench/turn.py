@@ -29,15 +29,15 @@ from relay.bench.ports import free_port
 from relay.bench.server import Server, cores, cpu_s, folder, pin, resident_bytes
 from relay.errors import Unavailable
 from relay.nat.ice import stun
-from relay.nat.ice.stun import Place, StunMessage
+from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn.accounts import credentials
 from relay.nat.ice.turn.allocation import CHANNEL
 
 HOST: Final = "127.0.0.1"
 SECRET: Final = "bench-secret"
-PACKETS_PER_S_LEAST: Final = 100_000
-ALLOCATION_BYTES_MOST: Final = 4096
-VISITORS: Final = 100
+PACKETS_PER_S_MIN: Final = 100_000
+ALLOCATION_BYTES_MAX: Final = 4096
+CLIENTS: Final = 100
 ALLOCATIONS: Final = 2000
 IN_FLIGHT: Final = 4
 """The number of packets that each client sends in a burst, as it would for a video frame.
@@ -57,7 +57,7 @@ class TurnClient:
     allocation still exists, and the server would reject it with error 437.
     """
 
-    def __init__(self, server: Place, username: str, password: str) -> None:
+    def __init__(self, server: HostPort, username: str, password: str) -> None:
         self.socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.socket.connect(server)
         self.socket.settimeout(1.0)
@@ -65,25 +65,25 @@ class TurnClient:
         self._credentials: dict[int, Any] = {}
         self._key = b""
 
-    def join(self, peer: Place) -> None:
+    def join(self, peer: HostPort) -> None:
         """Create an allocation and bind the channel to ``peer``. Raises ``Unavailable``."""
-        wanted = {stun.REQUESTED_TRANSPORT: 17}
-        challenge = self._ask(stun.ALLOCATE, wanted).attributes
+        allocate_attributes = {stun.REQUESTED_TRANSPORT: 17}
+        challenge = self._request(stun.ALLOCATE, allocate_attributes).attributes
         realm, nonce = challenge[stun.REALM], challenge[stun.NONCE]
         self._credentials = {stun.USERNAME: self._user[0], stun.REALM: realm, stun.NONCE: nonce}
         self._key = hashlib.md5(f"{self._user[0]}:{realm}:{self._user[1]}".encode()).digest()
         channel = {stun.CHANNEL_NUMBER: NUMBER, stun.XOR_PEER_ADDRESS: [peer]}
-        for method, wishes in ((stun.ALLOCATE, wanted), (stun.CHANNEL_BIND, channel)):
-            answer = self._ask(method, wishes)
+        for method, attributes in ((stun.ALLOCATE, allocate_attributes), (stun.CHANNEL_BIND, channel)):
+            answer = self._request(method, attributes)
             if answer.kind != stun.SUCCESS:
                 raise Unavailable(f"the TURN server returned error {answer.attributes.get(stun.ERROR_CODE)}")
 
-    def _ask(self, method: int, wishes: dict[int, Any]) -> StunMessage:
-        asked = StunMessage(method, stun.REQUEST, os.urandom(stun.TRANSACTION_BYTES), wishes | self._credentials)
+    def _request(self, method: int, attributes: dict[int, Any]) -> StunMessage:
+        request = StunMessage(method, stun.REQUEST, os.urandom(stun.TRANSACTION_BYTES), attributes | self._credentials)
         for _ in range(TRIES):
             try:
-                self.socket.send(stun.encode(asked, self._key))
-                while (answer := stun.decode(self.socket.recv(2048))).transaction != asked.transaction:
+                self.socket.send(stun.encode(request, self._key))
+                while (answer := stun.decode(self.socket.recv(2048))).transaction != request.transaction:
                     pass
             except TimeoutError:
                 continue
@@ -95,7 +95,7 @@ class TurnClient:
 
 
 @contextmanager
-def _server(name: str, reactor: str) -> Iterator[tuple[Server, Place]]:
+def _server(name: str, reactor: str) -> Iterator[tuple[Server, HostPort]]:
     port = free_port()
     with folder() as at:
         if name == "relay":
@@ -130,14 +130,14 @@ def _echo(clients: list[TurnClient], peer: socket.socket, payload: int, seconds:
             client.socket.send(datagram)
         end = time.monotonic() + seconds
         while (ready := selector.select(QUIET_S)) or time.monotonic() < end:
-            going = time.monotonic() < end  # after the deadline, drain without resending
+            running = time.monotonic() < end  # after the deadline, drain without resending
             for key, _ in ready:
-                made = key.data
+                sock = key.data
                 try:
-                    for _ in range(burst * (len(clients) if made is peer else 1)):
-                        got = made.recvfrom(2048)
-                        if going:
-                            made.sendto(*got)
+                    for _ in range(burst * (len(clients) if sock is peer else 1)):
+                        got = sock.recvfrom(2048)
+                        if running:
+                            sock.sendto(*got)
                         relayed += 1
                 except BlockingIOError:
                     pass
@@ -146,9 +146,9 @@ def _echo(clients: list[TurnClient], peer: socket.socket, payload: int, seconds:
 
 def _measure(name: str, reactor: str, seconds: float, payload: int, allocations: int) -> Iterator[Measurement]:
     """Measure the server ``name``. Only relay's own results have pass/fail thresholds; coturn's are for comparison."""
-    least, most = (PACKETS_PER_S_LEAST / 1000, ALLOCATION_BYTES_MOST) if name == "relay" else (None, None)
+    minimum, limit = (PACKETS_PER_S_MIN / 1000, ALLOCATION_BYTES_MAX) if name == "relay" else (None, None)
     with ExitStack() as stack:
-        server, place = stack.enter_context(_server(name, reactor))
+        server, address = stack.enter_context(_server(name, reactor))
         peer = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_194_304)
         peer.bind((HOST, 0))
@@ -157,22 +157,22 @@ def _measure(name: str, reactor: str, seconds: float, payload: int, allocations:
         def add(count: int) -> None:
             for _ in range(count):
                 client = TurnClient(
-                    place, *credentials(SECRET.encode(), "default", f"u{len(clients)}", time.time() + 600)
+                    address, *credentials(SECRET.encode(), "default", f"u{len(clients)}", time.time() + 600)
                 )
                 stack.callback(client.socket.close)
                 clients.append(client)
                 client.join(peer.getsockname())
 
-        add(VISITORS)
+        add(CLIENTS)
         before = resident_bytes(server.pid)
         add(allocations)
-        yield Measurement(f"{name}: an allocation", (resident_bytes(server.pid) - before) / allocations, "bytes", most)
-        for burst, how in ((1, "one at a time"), (IN_FLIGHT, f"{IN_FLIGHT} in flight")):
+        yield Measurement(f"{name}: an allocation", (resident_bytes(server.pid) - before) / allocations, "bytes", limit)
+        for burst, label in ((1, "one at a time"), (IN_FLIGHT, f"{IN_FLIGHT} in flight")):
             used = cpu_s(server.pid)
-            relayed = _echo(clients[:VISITORS], peer, payload, seconds, burst) / 1000
+            relayed = _echo(clients[:CLIENTS], peer, payload, seconds, burst) / 1000
             per_core = relayed / max(0.01, cpu_s(server.pid) - used)
-            yield Measurement(f"{name}, {how}: relayed", relayed / seconds, "k packets/s")
-            yield Measurement(f"{name}, {how}: for a second of its core", per_core, "k packets/s", least=least)
+            yield Measurement(f"{name}, {label}: relayed", relayed / seconds, "k packets/s")
+            yield Measurement(f"{name}, {label}: for a second of its core", per_core, "k packets/s", least=minimum)
 
 
 def measure(reactor: str, seconds: float, payload: int | None, allocations: int | None) -> list[Measurement]:
@@ -182,4 +182,4 @@ def measure(reactor: str, seconds: float, payload: int | None, allocations: int 
     pin(cores()[1])
     names = ["relay", "coturn"] if shutil.which("turnserver") else ["relay"]
     sizes = payload or PAYLOAD_BYTES, allocations or ALLOCATIONS
-    return [figure for name in names for figure in _measure(name, reactor, seconds, *sizes)]
+    return [measurement for name in names for measurement in _measure(name, reactor, seconds, *sizes)]

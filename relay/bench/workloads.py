@@ -50,16 +50,16 @@ SPLIT: Final = ("echo", "fan-out-paced", "one-to-one")
 MIXED_CONNECTIONS: Final = 300
 
 
-def loads(name: str, address: str, processes: int = 1, **given: object) -> list[Load]:
-    """Return one ``Load`` per generator process. Values in ``given`` that are not None override the defaults.
+def loads(name: str, address: str, processes: int = 1, **options: object) -> list[Load]:
+    """Return one ``Load`` per generator process. Values in ``options`` that are not None override the defaults.
 
     With several processes, the connections are divided among them and each process uses its own user and channel names.
     """
-    wanted = {key: value for key, value in given.items() if value is not None}
+    overrides = {key: value for key, value in options.items() if value is not None}
     if name == MIXED:
-        count = int(str(wanted.pop("connections", MIXED_CONNECTIONS))) // len(SPLIT)
-        return [load for each in SPLIT for load in loads(each, address, 1, connections=max(1, count), **wanted)]
-    base = Load(address=address, **{**WORKLOADS[name], **wanted})  # type: ignore[arg-type]  # a table of keywords
+        count = int(str(overrides.pop("connections", MIXED_CONNECTIONS))) // len(SPLIT)
+        return [load for each in SPLIT for load in loads(each, address, 1, connections=max(1, count), **overrides)]
+    base = Load(address=address, **{**WORKLOADS[name], **overrides})  # type: ignore[arg-type]  # a table of keywords
     if processes == 1:
         return [base]
     return [

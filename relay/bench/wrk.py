@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from relay.bench.server import Server, cores, pin
 from relay.errors import ConfigError
-from relay.nat.proxy.child_process import found
+from relay.nat.proxy.child_process import find_executable
 
 LARGE_BYTES: Final = 16 * 2**20
 
@@ -66,7 +66,7 @@ def backend(at: Path, ports: tuple[int, int]) -> Iterator[None]:
     """
     (at / "nginx.conf").write_text(BACKEND.format(*ports, "x" * 100))
     (at / "large").write_bytes(bytes(LARGE_BYTES))
-    command = [str(found("nginx")), "-p", f"{at}/", "-c", "nginx.conf", "-e", "stderr"]
+    command = [str(find_executable("nginx")), "-p", f"{at}/", "-c", "nginx.conf", "-e", "stderr"]
     with Server(command, {"http": f"http://127.0.0.1:{ports[0]}"}, at, pinned=False) as server:
         if cores()[1]:
             os.sched_setaffinity(server.pid, cores()[1])

@@ -2,7 +2,7 @@
 
 ::
 
-    lifecycle event ─▶ WebhookDispatcher.take ─▶ the outbox of each matching webhook ─▶ POST
+    lifecycle event ─▶ WebhookDispatcher.enqueue ─▶ the outbox of each matching webhook ─▶ POST
 
     POST url
     Content-Type: application/json
@@ -79,7 +79,7 @@ class RequestSpan(Protocol):
 
     traceparent: str
 
-    def over(self, status: int, why: str = "") -> None:
+    def finish(self, status: int, reason: str = "") -> None:
         """End the span with the HTTP status, or with 0 if there was no response."""
 
 
@@ -102,10 +102,10 @@ class WebhookSender:
         self._probe_new = False
         self.error = ""
         """The reason for the most recent failed request. ``error_at`` is the Unix time of that failure, and
-        ``taken_at`` is the Unix time of the most recent success.
+        ``delivered_at`` is the Unix time of the most recent success.
         """
         self.error_at = 0.0
-        self.taken_at = 0.0
+        self.delivered_at = 0.0
         self.outbox = DurableOutbox(
             config, shared.store, shared.wheel, now_ms=lambda: int(shared.unix_time() * 1000), random=shared.random,
             later=lambda function: shared.clock.callLater(0, function), counts=counts, changed=self._send,
@@ -137,7 +137,7 @@ class WebhookSender:
         return self._counts
 
     @property
-    def rests_s(self) -> float:
+    def pause_remaining_s(self) -> float:
         """The seconds left in the current pause, or 0."""
         return 0.0 if self._pause is None else max(0.0, self._paused_until - self._shared.clock.seconds())
 
@@ -151,12 +151,12 @@ class WebhookSender:
             group.expire()
         self._send()
 
-    def wants(self, occurrence: LifecycleEvent) -> bool:
+    def subscribes_to(self, event: LifecycleEvent) -> bool:
         """Return whether this webhook subscribes to the event."""
         config = self.config
-        if occurrence.realm != config.realm or occurrence.event not in config.events:
+        if event.realm != config.realm or event.event not in config.events:
             return False
-        channel = occurrence.channel
+        channel = event.channel
         return not channel or any(matches(pattern, channel) for pattern in config.channels)
 
     def _send(self) -> None:
@@ -197,37 +197,37 @@ class WebhookSender:
             )  # fmt: skip
         except FetchFailed as error:
             if posting is not None:
-                posting.over(0, str(error))
+                posting.finish(0, str(error))
             self._failed(group, str(error), refused=False)
             return
         status = answer.status
         if posting is not None:
-            posting.over(status)
+            posting.finish(status)
         if 200 <= status <= 299:
             self._refusals = self._pauses = 0
-            self.taken_at = shared.unix_time()
+            self.delivered_at = shared.unix_time()
             self.outbox.delivered(group)
         elif status in UNAVAILABLE:
-            asked_s = min(answer.retry_after_s(shared.unix_time()), RETRY_AFTER_S_MAX)
-            self._failed(group, f"status {status}", refused=False, asked_s=asked_s)
+            retry_after_s = min(answer.retry_after_s(shared.unix_time()), RETRY_AFTER_S_MAX)
+            self._failed(group, f"status {status}", refused=False, retry_after_s=retry_after_s)
         else:
             self._failed(group, f"status {status}", refused=True)
 
-    def _failed(self, group: OutboxBatch, why: str, refused: bool, asked_s: float = 0.0) -> None:
-        """Record a failed attempt. ``asked_s`` is the receiver's ``Retry-After`` delay."""
+    def _failed(self, group: OutboxBatch, reason: str, refused: bool, retry_after_s: float = 0.0) -> None:
+        """Record a failed attempt. ``retry_after_s`` is the receiver's ``Retry-After`` delay."""
         self._counts.failed += 1
         self._refusals += 1
-        self.error, self.error_at = why, self._shared.unix_time()
+        self.error, self.error_at = reason, self._shared.unix_time()
         if self._pause is None and (not refused or self._refusals >= REFUSALS_MAX):
             self._pauses += 1
-            self._pause_for(max(self.outbox.wait_s(self._pauses), asked_s))
-        elif asked_s:
-            self._pause_for(asked_s)
+            self._pause_for(max(self.outbox.wait_s(self._pauses), retry_after_s))
+        elif retry_after_s:
+            self._pause_for(retry_after_s)
         others = self._log_throttle.due("failed")
         if others is not None:
             log.warn(
                 "webhook {name}: {count} events were not accepted: {why} ({others} more since the last report)",
-                name=self.config.name, count=len(group.entries), why=why, others=others,
+                name=self.config.name, count=len(group.entries), why=reason, others=others,
             )  # fmt: skip
         self.outbox.failed(group, refused)
 
@@ -252,7 +252,7 @@ class WebhookSender:
                 log.failure("unexpected error in a request for webhook {name}", failure=result, name=self.config.name)
                 self.outbox.failed(group, refused=False)
             elif self._running:
-                self.outbox.again(group)
+                self.outbox.requeue(group)
         self._send()
 
 
@@ -303,11 +303,11 @@ class WebhookDispatcher(Service):
 
         A removed webhook's pending events stay in the store until they expire or it is configured again.
         """
-        wanted = {(each.realm, each.name): each for each in configs}
-        for key in self._hooks.keys() - wanted.keys():
+        configured = {(each.realm, each.name): each for each in configs}
+        for key in self._hooks.keys() - configured.keys():
             self._hooks.pop(key).stop()
             self._metrics.webhooks.pop(key[1], None)
-        for key, config in wanted.items():
+        for key, config in configured.items():
             hook = self._hooks.get(key)
             if hook is not None:
                 hook.reconfigure(config)
@@ -317,17 +317,17 @@ class WebhookDispatcher(Service):
             if self.running:
                 hook.start()
 
-    def take(self, occurrence: LifecycleEvent) -> None:
+    def enqueue(self, lifecycle_event: LifecycleEvent) -> None:
         """Queue an event for every webhook that subscribes to it."""
         self._count += 1
         event = b""
-        occurrence = in_trace(occurrence)
+        lifecycle_event = in_trace(lifecycle_event)
         for hook in self._hooks.values():
-            if hook.wants(occurrence):
+            if hook.subscribes_to(lifecycle_event):
                 if not event:
                     head = f'{{"id":"{self._prefix}-{self._count:x}",'.encode()
-                    event = head + msgspec.json.encode(occurrence)[1:]
-                hook.outbox.take(_lane(occurrence), event, occurrence.at)
+                    event = head + msgspec.json.encode(lifecycle_event)[1:]
+                hook.outbox.add(_ordering_key(lifecycle_event), event, lifecycle_event.at)
 
     # --- Service
 
@@ -350,11 +350,11 @@ def signature(secret: bytes, stamp: int, body: bytes) -> str:
     return f"t={stamp},v1={digest}"
 
 
-def _lane(occurrence: LifecycleEvent) -> str:
+def _ordering_key(event: LifecycleEvent) -> str:
     """Return the event's ordering key: its channel if it has one, otherwise its session, otherwise its user."""
-    if occurrence.channel:
-        return occurrence.channel
-    return SESSION_PREFIX + occurrence.session if occurrence.session else USER_PREFIX + occurrence.user
+    if event.channel:
+        return event.channel
+    return SESSION_PREFIX + event.session if event.session else USER_PREFIX + event.user
 
 
 def _body(name: str, entries: list[OutboxEntry]) -> tuple[str, bytes]:
@@ -366,5 +366,5 @@ def _body(name: str, entries: list[OutboxEntry]) -> tuple[str, bytes]:
 
 
 def _id(event: bytes) -> bytes:
-    """Extract the ID that ``WebhookDispatcher.take`` put at the start of an encoded event."""
+    """Extract the ID that ``WebhookDispatcher.enqueue`` put at the start of an encoded event."""
     return event[7 : event.index(b'"', 7)] if event.startswith(b'{"id":"') else event

@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from relay.bench.load import PARTS, Result, compiled_for, generator, run_all
-from relay.bench.measurement import QUEUE_RATE_LEAST, Measurement
+from relay.bench.measurement import QUEUE_RATE_MIN, Measurement
 from relay.bench.plot import chart
 from relay.bench.server import Server, node, resident_bytes
 from relay.bench.workloads import NAMES, loads
@@ -226,10 +226,10 @@ def _reached(workload: str, result: Result) -> list[Measurement]:
     """Return the workload's measurements that have a performance target."""
     if workload != "queue":
         return []
-    found = [Measurement("put, delivered and acknowledged", result.rate, "/s", least=QUEUE_RATE_LEAST)]
+    found = [Measurement("put, delivered and acknowledged", result.rate, "/s", least=QUEUE_RATE_MIN)]
     if result.cpu_us:
         found.append(
-            Measurement("the same in a second of the node's", 1e6 / result.cpu_us, "/s", least=QUEUE_RATE_LEAST)
+            Measurement("the same in a second of the node's", 1e6 / result.cpu_us, "/s", least=QUEUE_RATE_MIN)
         )
     return found
 

@@ -175,9 +175,9 @@ class _StreamProtocol(asyncio.Protocol):
 class _DatagramProtocol(asyncio.DatagramProtocol):
     """Forwards the events of a connected UDP socket to a ``DatagramConnection``."""
 
-    def __init__(self, make: Make) -> None:
+    def __init__(self, factory: Make) -> None:
         self._transport: asyncio.DatagramTransport | None = None
-        self.connection = make(self._send, self._shut)
+        self.connection = factory(self._send, self._shut)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.DatagramTransport, transport)
@@ -280,9 +280,9 @@ class AsyncioRuntime:
                 ip = ips[0]
                 if len(ips) > 1:
                     adapter.told(ips)
-            made = _DatagramProtocol(maker(address, self._options, self, adapter))
-            await self._loop.create_datagram_endpoint(lambda: made, remote_addr=(ip, address.port))
-            opening.connection = made.connection
+            protocol = _DatagramProtocol(maker(address, self._options, self, adapter))
+            await self._loop.create_datagram_endpoint(lambda: protocol, remote_addr=(ip, address.port))
+            opening.connection = protocol.connection
         except ConfigError as error:
             adapter.lost(str(error))
         except OSError as error:

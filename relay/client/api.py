@@ -107,10 +107,10 @@ class Client(QueueCalls):
         check_name(channel)
         message = compose(kinds.PUBLISH, channel, value, dict(extras), codec, flags, filters)
         if ack:
-            reply = await self._request(message, timeout_s, again="idempotency_key" in extras)
+            reply = await self._request(message, timeout_s, resend="idempotency_key" in extras)
             get = reply.get
-            place = get(kinds.OFFSET), get(kinds.EPOCH), get(kinds.UNSURE, 0), get(kinds.REPEATED, False)
-            return Published(get(kinds.REACHED, 0), *place)
+            receipt_fields = get(kinds.OFFSET), get(kinds.EPOCH), get(kinds.UNSURE, 0), get(kinds.REPEATED, False)
+            return Published(get(kinds.REACHED, 0), *receipt_fields)
         if self._core.outbound.queued_frames:
             await self._wait_for_room()
         self._driver.tell(message)
@@ -229,8 +229,8 @@ class Client(QueueCalls):
         events: list[Event] = []
         while True:
             page: dict[int, Message] = {}
-            wanted = limit - len(events)
-            options = handshake.HistoryOptions(after, before, since_ms, wanted, backwards, epoch, tags)
+            remaining = limit - len(events)
+            options = handshake.HistoryOptions(after, before, since_ms, remaining, backwards, epoch, tags)
             message = handshake.write(kinds.HISTORY, options, name=channel)
             reply = await self._request(message, timeout_s, True, partial(_collect, page))
             end = handshake.read(reply, handshake.HistoryEnd)
@@ -318,13 +318,13 @@ class Client(QueueCalls):
         message = Message(kinds.PRESENCE, channel)
         if count_only:
             message = handshake.write(kinds.PRESENCE, handshake.PresenceOptions(count_only), name=channel)
-        reply = await self._request(message, timeout_s, again=True)
+        reply = await self._request(message, timeout_s, resend=True)
         return handshake.read(reply, handshake.Members)
 
     async def online(self, user: str, *, timeout_s: float | None = None) -> handshake.UserPresence:
         """Return whether ``user`` is online, the number of their sessions, and when they were last seen."""
         message = Message(kinds.PRESENCE, fields={kinds.USER: user})
-        return handshake.read(await self._request(message, timeout_s, again=True), handshake.UserPresence)
+        return handshake.read(await self._request(message, timeout_s, resend=True), handshake.UserPresence)
 
     # --- direct messages --------------------------------------------------------------------------------------------
 
@@ -381,10 +381,10 @@ class Client(QueueCalls):
             await self._wait_for_room()
             self._driver.tell(message)
             return None
-        reply = await self._request(message, timeout_s, again=targets.get("level") == 2)
+        reply = await self._request(message, timeout_s, resend=targets.get("level") == 2)
         get = reply.get
-        place = get(kinds.OFFSET), get(kinds.UNSURE, 0), get(kinds.REPEATED, False)
-        return Pushed(get(kinds.ADDRESSED, 0), get(kinds.REACHED, 0), *place)
+        receipt_fields = get(kinds.OFFSET), get(kinds.UNSURE, 0), get(kinds.REPEATED, False)
+        return Pushed(get(kinds.ADDRESSED, 0), get(kinds.REACHED, 0), *receipt_fields)
 
     def on_push(self, pattern: str, callback: Callback | None = None) -> Pushes:
         """Receive the one-way messages (pushes) that are sent to this session with a name that matches ``pattern``.
@@ -645,12 +645,12 @@ class Client(QueueCalls):
         self,
         message: Message,
         timeout_s: float | None,
-        again: bool = False,
+        resend: bool = False,
         more: Callable[[Message], object] | None = None,
     ) -> Awaitable[Message]:
         return self._driver.wait(
             lambda waiter, now: self._core.requests.ask(
-                message, waiter, now, timeout_s=timeout_s, fate="again" if again else "fail", more=more
+                message, waiter, now, timeout_s=timeout_s, fate="again" if resend else "fail", more=more
             )
         )
 

@@ -267,8 +267,8 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         This is true if the consumer has a handler or an ``async for`` loop is running. It is also true while the
         application has not yet settled the last message that it got from the iterator.
         """
-        in_hand = self._in_hand is not None and not self._in_hand.settled
-        return self._handling is not None or in_hand or (self._loop is not None and self._loop() is not None)
+        current = self._current is not None and not self._current.settled
+        return self._handling is not None or current or (self._loop is not None and self._loop() is not None)
 
     def __aiter__(self) -> AsyncIterator[Delivery]:
         loop = _Loop(self)
@@ -276,8 +276,8 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         return loop
 
     async def __anext__(self) -> Delivery:
-        if self._in_hand is not None and self._in_hand.stage == IN_HAND:
-            self._in_hand.stage = LOOSE
+        if self._current is not None and self._current.stage == IN_HAND:
+            self._current.stage = LOOSE
         while True:
             delivery = await super().__anext__()
             if await self.holdings.keeps(delivery):

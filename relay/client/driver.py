@@ -53,7 +53,7 @@ class Driver:
         self._performing = False
         self._timer: Task | None = None
         self._timer_at = float("inf")
-        self._gone = OneShotEvent(runtime)
+        self._closed_event = OneShotEvent(runtime)
         self.unhandled = UnhandledEvents()
         answering = CallRunner(self)
         self._perform: dict[type, Callable[[Any], None]] = {
@@ -96,12 +96,17 @@ class Driver:
         try:
             self.core.requests.tell(message, now)
         finally:
-            taken, adapter = self.core.take(now), self._adapter
+            pending_effects, adapter = self.core.take(now), self._adapter
             # Fast path: the message can be sent at once, and no timer has changed.
-            if len(taken) == 1 and type(send := taken[0]) is effects.Send and adapter and not self._performing:
+            if (
+                len(pending_effects) == 1
+                and type(send := pending_effects[0]) is effects.Send
+                and adapter
+                and not self._performing
+            ):
                 adapter.write(adapter.framing.encode(send.message))
             else:
-                self._queue.extend(taken)
+                self._queue.extend(pending_effects)
                 if not self._performing:
                     self._drain()
 
@@ -126,7 +131,7 @@ class Driver:
 
     async def wait_closed(self) -> RelayError | None:
         """Wait until the client and its connections are closed. Return the error, or None after a normal close."""
-        await self._gone.wait()
+        await self._closed_event.wait()
         assert self.closed is not None
         return self.closed.error
 
@@ -190,7 +195,7 @@ class Driver:
             self._adapter = None
         self._adapters.pop(adapter.attempt, None)
         if self.closed is not None and not self._adapters:
-            self._gone.happen()
+            self._closed_event.happen()
 
     def _want_token(self, effect: effects.WantToken) -> None:
         assert self._token_source is not None
@@ -228,7 +233,7 @@ class Driver:
             self._timer = None
         self.ready.happen(effect.error or self.core.requests.closed)
         if not self._adapters:
-            self._gone.happen()
+            self._closed_event.happen()
 
 
 async def fetch_token(source: TokenSource) -> str:

@@ -28,7 +28,7 @@ class MessageIterator(Generic[Item]):
         self._waiting: Waiter | None = None
         self._ended = False
         self._error: RelayError | None = None
-        self._in_hand: Item | None = None
+        self._current: Item | None = None
         """The item that was returned most recently. It is kept until the next item is requested."""
 
     def _wake(self) -> None:
@@ -39,7 +39,7 @@ class MessageIterator(Generic[Item]):
         return self
 
     async def __anext__(self) -> Item:
-        self._in_hand = None
+        self._current = None
         while not self._items:
             if self._ended:
                 if self._error is not None:
@@ -52,5 +52,5 @@ class MessageIterator(Generic[Item]):
                 await self._waiting
             finally:
                 self._waiting = None
-        self._in_hand = item = self._items.popleft()
+        self._current = item = self._items.popleft()
         return item

@@ -115,12 +115,12 @@ class LeaseTracker:
             raise Unsupported("the server does not renew leases")
         if delivery.generation != self._consumption.entry.generation:
             raise NotFound("the session that received this message has ended")
-        began = self._driver.runtime.now()
+        started_at = self._driver.runtime.now()
         message = Message(kinds.RENEW, delivery.queue, fields={kinds.OFFSET: delivery.offset})
         reply = await self._driver.wait(lambda waiter, now: core.requests.ask(message, waiter, now, forced=True))
         if handshake.read(reply, ExpiredLeases).missing:
             raise NotFound(f"this consumer no longer holds message {delivery.offset}")
-        delivery.until = began + self._lease_s
+        delivery.until = started_at + self._lease_s
 
     # --- automatic renewal ------------------------------------------------------------------------------------------
 
@@ -137,7 +137,7 @@ class LeaseTracker:
         """
         self._planned = False
         core = self._driver.core
-        generation, most_s = self._consumption.entry.generation, core.options.held_s_max
+        generation, limit_s = self._consumption.entry.generation, core.options.held_s_max
         waiting = self._consumption.goes_on()
         due = [
             each
@@ -145,7 +145,7 @@ class LeaseTracker:
             if each.until - now < self._lease_s * 0.7
             and (each.stage in (IN_HAND, AT_WORK) or (each.stage == WAITING and waiting))
             and each.generation == generation
-            and now - each.since < most_s
+            and now - each.since < limit_s
         ]
         if due and core.consumers.renews and core.link.state == "ready":
             core.consumers.renew(self._consumption.queue, [each.offset for each in due], now)

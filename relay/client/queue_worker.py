@@ -47,9 +47,9 @@ class QueueWorker:
         if self._catching_up:
             self.behind.append(delivery)
             return
-        began = self._driver.runtime.now()
+        started_at = self._driver.runtime.now()
         self._call(delivery)
-        if self._driver.runtime.now() - began > TURN_S:
+        if self._driver.runtime.now() - started_at > TURN_S:
             self._catching_up = True
             self._spawn(self._catch_up())
 

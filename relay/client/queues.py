@@ -89,11 +89,11 @@ class QueueCalls:
             **extras, "queue": queue, "deliver_at": deliver_at, "delay_s": delay_s,
         }  # fmt: skip
         set_due(fields)
-        again = bool(extras.get("idempotency_key"))
-        if again:
+        resend = bool(extras.get("idempotency_key"))
+        if resend:
             fields["level"] = 2
         message = compose(kinds.PUSH, name or queue, value, fields, codec, (), filters)
-        reply = await self._ask_queue(message, timeout_s, again)
+        reply = await self._queue_request(message, timeout_s, resend)
         return Queued(reply.get(kinds.OFFSET, 0), reply.get(kinds.REPEATED, False))
 
     def consume(
@@ -162,14 +162,14 @@ class QueueCalls:
             The operation's result. Arguments and results are listed in ``docs/reference/protocol.md`` section 9.
         """
         message = handshake.write(kinds.QUEUE_KIND, {"op": op, **keys}, name=name)
-        reply = await self._ask_queue(message, timeout_s, op in ("info", "peek", "dead"))
+        reply = await self._queue_request(message, timeout_s, op in ("info", "peek", "dead"))
         found: dict[str, Any] = handshake.read(reply, dict)
         return found
 
-    async def _ask_queue(self, message: Message, timeout_s: float | None, again: bool) -> Message:
+    async def _queue_request(self, message: Message, timeout_s: float | None, resend: bool) -> Message:
         reply: Message = await self._driver.wait(
             lambda waiter, now: self._core.requests.ask(
-                message, waiter, now, timeout_s=timeout_s, fate="again" if again else "fail"
+                message, waiter, now, timeout_s=timeout_s, fate="again" if resend else "fail"
             )
         )
         return reply

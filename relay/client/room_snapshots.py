@@ -40,15 +40,15 @@ class SnapshotBuffer:
 
     def add(self, update: StateUpdate, now: float) -> bool:
         """Apply a state update. Return False if it is outdated or its base snapshot is missing."""
-        stills, state = self.stills, update.state
-        if stills and update.tick <= stills[-1].tick:
+        snapshots, state = self.stills, update.state
+        if snapshots and update.tick <= snapshots[-1].tick:
             return False
         if update.base:
-            base = next((each for each in reversed(stills) if each.tick == update.base), None)
+            base = next((each for each in reversed(snapshots) if each.tick == update.base), None)
             if base is None:
                 return False
             state = changed(base.state, state, update.gone)
-        stills.append(RoomSnapshot(update.tick, update.time, state))
+        snapshots.append(RoomSnapshot(update.tick, update.time, state))
         self.input = update.input
         lag = now - update.time
         self._lag = lag if lag < self._lag else self._lag + (lag - self._lag) * DRIFT

@@ -145,17 +145,17 @@ class Rooms:
             self._dispatch(_decode_update(body) if name == rooms.STATE else (name, _decode_event(body)))
 
     def _dispatch(self, payload: StateUpdate | tuple[str, RoomEvent]) -> None:
-        about = payload if isinstance(payload, StateUpdate) else payload[1]
-        joined = self.joined.get(about.room)
-        if joined is not None and about.member in ("", joined.member):
+        content = payload if isinstance(payload, StateUpdate) else payload[1]
+        joined = self.joined.get(content.room)
+        if joined is not None and content.member in ("", joined.member):
             joined.take(payload)
         elif self._pending_joins:
             self._early.append(payload)
-        elif isinstance(payload, StateUpdate) and about.member != self._abandoned:
+        elif isinstance(payload, StateUpdate) and content.member != self._abandoned:
             # This belongs to an abandoned join, so free the seat.
-            self._abandoned = about.member
-            leaving = self.pull(rooms.LEAVE, {"room": about.room, "member": about.member})
-            self.driver.callbacks.spawn(leaving, f"leaving {about.room}")
+            self._abandoned = content.member
+            leaving = self.pull(rooms.LEAVE, {"room": content.room, "member": content.member})
+            self.driver.callbacks.spawn(leaving, f"leaving {content.room}")
 
 
 class JoinedRoom:
@@ -185,9 +185,9 @@ class JoinedRoom:
         self._seq = 0
         self._value = msgspec.Raw(b"null")
         self._sent_at = float("-inf")
-        self._began = driver.runtime.now()
+        self._started_at = driver.runtime.now()
         self._session = self._session_now()
-        self._timer: Task = driver.runtime.call_at(self._began + LOOK_S, self._poll)
+        self._timer: Task = driver.runtime.call_at(self._started_at + LOOK_S, self._poll)
 
     @property
     def state(self) -> State:
@@ -312,7 +312,7 @@ class JoinedRoom:
         self._timer = self._driver.runtime.call_at(now + LOOK_S, self._poll)
         if self._driver.closed is not None:
             self.end("left" if self._driver.closed.error is None else "lost")
-        elif not self._snapshots.stills and now - self._began > FIRST_S:
+        elif not self._snapshots.stills and now - self._started_at > FIRST_S:
             self.end("lost")
         elif session and self._session not in (session, "asking"):
             self._session = "asking"

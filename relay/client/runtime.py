@@ -87,7 +87,7 @@ class OneShotEvent:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._waiters: list[Waiter] = []
-        self._over = False
+        self._fired = False
         self._error: BaseException | None = None
 
     def happen(self, error: BaseException | None = None) -> None:
@@ -95,8 +95,8 @@ class OneShotEvent:
 
         If ``error`` is given, it is raised in each waiter.
         """
-        if not self._over:
-            self._over, self._error = True, error
+        if not self._fired:
+            self._fired, self._error = True, error
             waiters, self._waiters = self._waiters, []
             for waiter in waiters:
                 if error is None:
@@ -106,7 +106,7 @@ class OneShotEvent:
 
     async def wait(self) -> None:
         """Wait for the event, and raise its error if it has one."""
-        if not self._over:
+        if not self._fired:
             waiter = self._runtime.waiter()
             self._waiters.append(waiter)
             try:

@@ -72,7 +72,7 @@ class MessageStream(MessageIterator[Event]):
         if not self._ended:
             self._ended = True
             self._error = error
-            if self._items or self._running or self._in_hand is not None:
+            if self._items or self._running or self._current is not None:
                 self._driver.unhandled.ended.add(self)
             self._wake()
             if error is not None and self._callback is not None:
@@ -83,8 +83,8 @@ class MessageStream(MessageIterator[Event]):
 
     def waiting(self, name: str) -> Message | None:
         """Return the first event of channel ``name`` that the application has not handled yet."""
-        in_hand = (self._in_hand,) if self._loops and self._in_hand is not None else ()
-        return first_of(name, chain(self._running, in_hand, self._items))
+        current = (self._current,) if self._loops and self._current is not None else ()
+        return first_of(name, chain(self._running, current, self._items))
 
     def __aiter__(self) -> AsyncIterator[Event]:
         self._loops = True
@@ -246,11 +246,11 @@ class Subscription(MessageStream, Confirmable):
 
     def end(self, error: RelayError | None) -> None:
         """End the subscription and call ``on_end``."""
-        over = self._ended
+        already_ended = self._ended
         if self._renewer is not None:
             self._renewer.stop()
         MessageStream.end(self, error)
-        if not over and self._on_end is not None:
+        if not already_ended and self._on_end is not None:
             self._driver.callbacks.call(self._on_end, error)
 
     def cancel(self) -> None:

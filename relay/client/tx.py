@@ -129,9 +129,9 @@ class _DatagramProtocol(DatagramProtocol):
 
     noisy = False
 
-    def __init__(self, make: Make, host: str, port: int) -> None:
+    def __init__(self, factory: Make, host: str, port: int) -> None:
         self._remote = host, port
-        self.connection = make(self._send, self._shut)
+        self.connection = factory(self._send, self._shut)
 
     def startProtocol(self) -> None:
         transport: Any = self.transport
@@ -253,9 +253,9 @@ class TwistedRuntime:
                 ip = ips[0]
                 if len(ips) > 1:
                     adapter.told(ips)
-            made = _DatagramProtocol(maker(address, self._options, self, adapter), ip, address.port)
-            opening.connection = made.connection
-            self._reactor.listenUDP(0, made, interface="::" if ":" in ip else "")
+            protocol = _DatagramProtocol(maker(address, self._options, self, adapter), ip, address.port)
+            opening.connection = protocol.connection
+            self._reactor.listenUDP(0, protocol, interface="::" if ":" in ip else "")
         except (ConfigError, DNSLookupError, CannotListenError) as error:
             adapter.lost(str(error))
 

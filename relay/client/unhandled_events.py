@@ -81,8 +81,10 @@ class UnhandledEvents:
             if self.current is not None and _counts(name, self.current):
                 messages = [self.current]
             else:
-                told = (each.message for each in queue if isinstance(each, Deliver) and _counts(name, each.message))
-                messages = list(islice(told, 1))
+                delivered = (
+                    each.message for each in queue if isinstance(each, Deliver) and _counts(name, each.message)
+                )
+                messages = list(islice(delivered, 1))
         if not messages:
             return found
         # Events from an earlier epoch are older than all events of the current epoch.

@@ -88,7 +88,7 @@ def turn_problems(turn: Turn) -> Iterator[str]:
         try:
             read(text)
         except ValueError:
-            wanted = "an address of IPv4" if name == "public_address" else "a network such as 10.0.0.0/8"
-            yield f"direct.turn.{name}: expected {wanted}, got {text!r}"
+            expected = "an address of IPv4" if name == "public_address" else "a network such as 10.0.0.0/8"
+            yield f"direct.turn.{name}: expected {expected}, got {text!r}"
     if turn.port_min > turn.port_max:
         yield "direct.turn.port_min: is above port_max"

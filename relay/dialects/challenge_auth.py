@@ -111,11 +111,11 @@ def scram_answer(known: ScramPassword, authid: str, client_nonce: str, nonce: st
     auth_message = f"n={authid},r={client_nonce},r={nonce},s={known.salt},i={known.iterations},c=,r={nonce}".encode()
     signature = hmac.digest(known.stored, auth_message, "sha256")
     try:
-        given = base64.b64decode(proof, validate=True)
+        client_proof = base64.b64decode(proof, validate=True)
     except (binascii.Error, ValueError):
         return None
-    client = bytes(one ^ other for one, other in zip(signature, given, strict=False))
-    if len(given) != len(signature) or not hmac.compare_digest(hashlib.sha256(client).digest(), known.stored):
+    client = bytes(one ^ other for one, other in zip(signature, client_proof, strict=False))
+    if len(client_proof) != len(signature) or not hmac.compare_digest(hashlib.sha256(client).digest(), known.stored):
         return None
     return base64.b64encode(hmac.digest(known.server, auth_message, "sha256")).decode()
 

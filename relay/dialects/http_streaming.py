@@ -14,7 +14,7 @@ from relay.dialects.base import DialectOutput, DialectProtocol
 class HttpStreamOutput(DialectOutput, Protocol):
     """The streaming response that an ``HttpStreamProtocol`` writes to."""
 
-    def hear(self, data: bytes) -> None:
+    def feed(self, data: bytes) -> None:
         """Pass ``data`` from a separate request to ``DialectProtocol.receive``, after this reactor iteration."""
 
     def leave(self) -> None:
@@ -27,14 +27,14 @@ class HttpStreamProtocol(DialectProtocol):
     Attributes:
         head: The response headers, written first. This is empty if the protocol writes the headers itself, after it has
             learned whether the request succeeds.
-        beat: The keep-alive that ``DialectOutput.ping`` writes. The client need not answer it.
+        heartbeat: The keep-alive that ``DialectOutput.ping`` writes. The client need not answer it.
     """
 
     line: HttpStreamOutput
     head = b""
     before = b""
     after = b""
-    beat = b""
+    heartbeat = b""
 
     def last(self, reason: int, text: str) -> bytes:
         """Return the bytes that end the response, given one of relay's close reasons."""

@@ -117,7 +117,7 @@ class InflightWindow(Generic[T]):
         """Iterate over the queued frames."""
         return (entry[1] for entry in self._waiting)
 
-    def knows(self, number: int) -> bool:
+    def is_in_flight(self, number: int) -> bool:
         """Return whether ``number`` belongs to an unacknowledged frame."""
         return number in self._positions
 

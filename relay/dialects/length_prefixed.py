@@ -18,7 +18,7 @@ from relay.wire import kinds
 from relay.wire.handshake import Login, write
 from relay.wire.message import Fields, Message
 
-Note = TypeVar("Note")
+RequestContext = TypeVar("RequestContext")
 
 NOTHING: Final[tuple[Message, ...]] = ()
 ANSWERS: Final = (kinds.REPLY, kinds.ERROR)
@@ -39,20 +39,20 @@ class _ErrorBody(msgspec.Struct):
     message: str = ""
 
 
-class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
+class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
     """Splits a byte stream into frames and tracks pending requests.
 
-    Subclasses implement ``size_of``, ``take`` and ``send``.
+    Subclasses implement ``size_of``, ``handle_frame`` and ``send``.
 
     Attributes:
-        asked: Maps the ``seq`` of each pending request to the data that its response must repeat. The core limits the
+        pending: Maps the ``seq`` of each pending request to the data that its response must repeat. The core limits the
             number of pending requests.
     """
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
-        self.asked: dict[int, Note] = {}
-        self.turns: DialectScheduler
+        self.pending: dict[int, RequestContext] = {}
+        self.scheduler: DialectScheduler
         self._seq = 0
         self._waiting = bytearray()
         self._needed = 0
@@ -64,12 +64,12 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
         """
         raise NotImplementedError
 
-    def take(self, frame: bytes) -> Iterable[Message]:
+    def handle_frame(self, frame: bytes) -> Iterable[Message]:
         """Translate one frame into messages for the core. Raises ``RemoteProtocolError`` if it is invalid."""
         raise NotImplementedError
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        self.turns = turns
+        self.scheduler = turns
         return NOTHING
 
     def receive(self, data: bytes) -> Iterator[Message]:
@@ -89,7 +89,7 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
                 if not size or at + size > end:
                     self._waiting, self._needed = bytearray(data[at:]), size
                     return
-                yield from self.take(data[at : at + size])
+                yield from self.handle_frame(data[at : at + size])
                 at += size
         except RemoteProtocolError as error:
             self.failed = error
@@ -99,30 +99,32 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[Note]):
         by_ratio = max(len(frame) * self.setting.limits.inflate_ratio_max, UNPACKED_BYTES_FREE)
         return min(by_ratio, self.frame_bytes_max)
 
-    def ask(self, note: Note) -> int:
+    def add_pending(self, note: RequestContext) -> int:
         """Record a pending request, and return the sequence number (``seq``) to use for it.
 
         ``note`` is stored with the request. The method ``answered`` returns ``note`` when the response arrives.
         """
         self._seq += 1
-        self.asked[self._seq] = note
+        self.pending[self._seq] = note
         return self._seq
 
-    def answered(self, answer: Message) -> Note | None:
-        """Return the data that ``ask`` recorded for a request, or None if the request is unknown.
+    def answered(self, answer: Message) -> RequestContext | None:
+        """Return the data that ``add_pending`` recorded for a request, or None if the request is unknown.
 
         ``answer`` is the core's response to that request.
         """
-        return self.asked.get(answer.seq) if answer.flags & kinds.MORE else self.asked.pop(answer.seq, None)
+        return self.pending.get(answer.seq) if answer.flags & kinds.MORE else self.pending.pop(answer.seq, None)
 
     def refuse(self, pull: Message, error: RelayError) -> None:
         """Reject ``pull``, a call to this client, by sending the core an error as if the client had replied."""
         fields: Fields = {kinds.ERROR_CODE: number_of(error), kinds.OUTCOME: "not_done"}
-        self.turns.tell(Message(kinds.ERROR, "", str(error).encode(), kinds.TEXT, 0, pull.seq, fields))
+        self.scheduler.tell(Message(kinds.ERROR, "", str(error).encode(), kinds.TEXT, 0, pull.seq, fields))
 
-    def log_error(self, error: Message, what: str) -> None:
+    def log_error(self, error: Message, description: str) -> None:
         """Log an error that the protocol cannot report to the client."""
-        self.setting.warn(f"{self.name} {error.get(kinds.ERROR_CODE)}", f"{self.name}: {what}: {error_text(error)!r}")
+        self.setting.warn(
+            f"{self.name} {error.get(kinds.ERROR_CODE)}", f"{self.name}: {description}: {error_text(error)!r}"
+        )
 
 
 def hello(login: Login) -> Message:
@@ -140,12 +142,12 @@ def error_text(error: Message) -> str:
     return error.body.decode(errors="replace")
 
 
-def text_of(data: bytes, what: str) -> str:
-    """Decode UTF-8, or raise a ``RemoteProtocolError`` that names ``what``."""
+def text_of(data: bytes, description: str) -> str:
+    """Decode UTF-8, or raise a ``RemoteProtocolError`` that names ``description``."""
     try:
         return data.decode()
     except UnicodeDecodeError:
-        raise RemoteProtocolError(f"{what} is not UTF-8") from None
+        raise RemoteProtocolError(f"{description} is not UTF-8") from None
 
 
 def whole(text: str) -> int | None:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from relay.dialects.base import ListenerSettings, PersistentSessionState
     from relay.wire.contracts import BoundedDialect
 
-CARRIERS: Final = ("http", "websocket")
+TRANSPORTS: Final = ("http", "websocket")
 """Transports that a listener's ``protocols`` may list in addition to the registered protocols."""
 ADMIN: Final = "admin"
 """The protocol name for HTTP connections that may use only the admin interface."""
@@ -117,12 +117,12 @@ def _json_messages(setting: ListenerSettings) -> BoundedDialect:
 
 
 def _wamp(name: str) -> Callable[[ListenerSettings], BoundedDialect]:
-    def make(setting: ListenerSettings) -> BoundedDialect:
-        from relay.dialects.wamp.transports import machine
+    def build(setting: ListenerSettings) -> BoundedDialect:
+        from relay.dialects.wamp.transports import build_protocol
 
-        return machine(name, setting)
+        return build_protocol(name, setting)
 
-    return make
+    return build
 
 
 def _wamp_rows() -> Iterator[DialectSpec]:
@@ -132,14 +132,14 @@ def _wamp_rows() -> Iterator[DialectSpec]:
     is yielded rejects handshakes with an unknown serializer number.
     """
     others = set(range(16))
-    for number, form in enumerate(("json", "msgpack", "cbor"), 1):
-        for name in (f"{form}", f"{form}.batched"):
+    for number, serializer in enumerate(("json", "msgpack", "cbor"), 1):
+        for name in (f"{serializer}", f"{serializer}.batched"):
             yield DialectSpec(
-                name=f"wamp.{name}", protocol=WAMP, subprotocols=(f"wamp.2.{name}",), text=form == "json",
+                name=f"wamp.{name}", protocol=WAMP, subprotocols=(f"wamp.2.{name}",), text=serializer == "json",
                 messages=_wamp(f"wamp.{name}"),
             )  # fmt: skip
         others.remove(number)
-        name = f"wamp.raw.{form}"
+        name = f"wamp.raw.{serializer}"
         yield DialectSpec(name=name, protocol=WAMP, first=_raw_socket(number), stream=_wamp(name))
     yield DialectSpec(name="wamp.raw", protocol=WAMP, first=_raw_socket(*others), stream=_wamp("wamp.raw"))
 
@@ -210,8 +210,8 @@ def _majula(setting: ListenerSettings) -> BoundedDialect:
     return MajulaLinkProtocol(setting)
 
 
-def _raw_socket(*forms: int) -> tuple[bytes, ...]:
-    return tuple(bytes((0x7F, limit << 4 | form)) for limit in range(16) for form in forms)
+def _raw_socket(*serializers: int) -> tuple[bytes, ...]:
+    return tuple(bytes((0x7F, limit << 4 | serializer)) for limit in range(16) for serializer in serializers)
 
 
 ROWS: Final[dict[str, DialectSpec]] = {
@@ -264,21 +264,21 @@ ROWS: Final[dict[str, DialectSpec]] = {
 
 def protocols() -> tuple[str, ...]:
     """Return the valid values for a listener's ``protocols`` setting."""
-    return tuple(dict.fromkeys([*(row.protocol for row in ROWS.values()), *CARRIERS, GRPC, PROXY, ADMIN]))
+    return tuple(dict.fromkeys([*(row.protocol for row in ROWS.values()), *TRANSPORTS, GRPC, PROXY, ADMIN]))
 
 
-def on_streams(spoken: Iterable[str]) -> list[DialectSpec]:
+def on_streams(enabled: Iterable[str]) -> list[DialectSpec]:
     """Return the specs that protocol detection can select on a listener with these ``protocols``."""
-    named = set(spoken)
+    named = set(enabled)
     return [row for row in ROWS.values() if row.protocol in named and row.stream is not None]
 
 
-def on_websocket(spoken: Iterable[str]) -> list[DialectSpec]:
+def on_websocket(enabled: Iterable[str]) -> list[DialectSpec]:
     """Return the specs available over WebSocket on a listener with these ``protocols``.
 
     relay's native protocols are always included.
     """
-    named = {RELAY, *spoken}
+    named = {RELAY, *enabled}
     return [row for row in ROWS.values() if row.protocol in named and row.messages is not None]
 
 
@@ -291,16 +291,16 @@ class SubprotocolSelector:
     never selected.
     """
 
-    __slots__ = ("_anywhere", "_rows", "paths", "subprotocols")
+    __slots__ = ("_any_path_specs", "_rows", "paths", "subprotocols")
 
-    def __init__(self, spoken: Iterable[str], path: str, disabled: Collection[str] = ()) -> None:
-        rows = [row for row in on_websocket(spoken) if row.name not in disabled]
+    def __init__(self, enabled: Iterable[str], path: str, disabled: Collection[str] = ()) -> None:
+        rows = [row for row in on_websocket(enabled) if row.name not in disabled]
         self._rows = {path: rows}
         for row in rows:
             if row.path and row.path != path:
                 self._rows.setdefault(row.path, []).append(row)
         self.paths = frozenset(self._rows)
-        self._anywhere = [row for row in rows if row.any_path]
+        self._any_path_specs = [row for row in rows if row.any_path]
         self.subprotocols = [each for row in rows for each in row.subprotocols]
 
     def serves(self, path: str, offered: Iterable[str] = ()) -> bool:
@@ -313,32 +313,32 @@ class SubprotocolSelector:
         Args:
             query: The ``key=value`` parts of the query string.
         """
-        rows = self._rows.get(path, self._anywhere)
+        rows = self._rows.get(path, self._any_path_specs)
         for subprotocol in offered:
             for row in rows:
                 if subprotocol in row.subprotocols:
                     return row, subprotocol
-        there = [row for row in rows if row.path == path or row.bare]
+        matching = [row for row in rows if row.path == path or row.bare]
         for part in query:
-            for row in there:
+            for row in matching:
                 if part in row.queries:
                     return row, ""
-        return (there[0], "") if there else None
+        return (matching[0], "") if matching else None
 
 
-def conflicts(spoken: Iterable[str]) -> list[tuple[str, str]]:
+def conflicts(enabled: Iterable[str]) -> list[tuple[str, str]]:
     """Return the pairs of protocols that cannot share a listener because their initial bytes are ambiguous."""
-    named = set(spoken)
+    named = set(enabled)
     prefixes = [(row.protocol, row.first) for row in on_streams(named)]
-    prefixes += [(carrier, HTTP_METHODS) for carrier in CARRIERS if carrier in named]
+    prefixes += [(transport, HTTP_METHODS) for transport in TRANSPORTS if transport in named]
     prefixes += [(GRPC, (GRPC_FIRST,))] if GRPC in named else []
     prefixes += [(PROXY, PROXY_FIRST)] if PROXY in named else []
     prefixes += [(ADMIN, HTTP_METHODS)] if ADMIN in named else []
     found = {
         (one, other): None
-        for place, (one, some) in enumerate(prefixes)
-        for other, others in prefixes[place + 1 :]
-        if one != other and not (other in (*CARRIERS, GRPC) and some in (ANY, HTTP_METHODS))
+        for index, (one, some) in enumerate(prefixes)
+        for other, others in prefixes[index + 1 :]
+        if one != other and not (other in (*TRANSPORTS, GRPC) and some in (ANY, HTTP_METHODS))
         if any(a.startswith(b) or b.startswith(a) for a in some for b in others)
     }
     return list(found)

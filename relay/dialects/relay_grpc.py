@@ -17,7 +17,7 @@ NAME: Final = "relay.grpc"
 class GrpcFrames:
     """Decodes a stream of gRPC frames into messages. ``failed`` is set on the first protocol error."""
 
-    __slots__ = ("_held", "failed", "frame_bytes_max")
+    __slots__ = ("_buffer", "failed", "frame_bytes_max")
 
     name = NAME
     encoding = GRPC
@@ -26,14 +26,14 @@ class GrpcFrames:
     def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX_AT_FIRST) -> None:
         self.frame_bytes_max = frame_bytes_max
         self.failed: RemoteProtocolError | None = None
-        self._held = bytearray()
+        self._buffer = bytearray()
 
     def receive(self, data: bytes) -> list[Message]:
         """Return the messages that ``data`` completes."""
         found: list[Message] = []
-        self._held += data
+        self._buffer += data
         try:
-            for each in taken(self._held, self.frame_bytes_max):
+            for each in taken(self._buffer, self.frame_bytes_max):
                 found.append(grpc_frames.read(each))  # noqa: PERF401 - keep the messages that precede an invalid one
         except RemoteProtocolError as error:
             self.failed = error

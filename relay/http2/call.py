@@ -70,8 +70,8 @@ class GrpcCall(TimerEntry):
         """Whether the call is a long-lived client session.
 
         Such a call is not cancelled when it stalls, and its request data does not count against the connection's limit.
-        Instead, its receiver enforces its own limits. The receiver's ``heard`` method is called when the client answers
-        a ping.
+        Instead, its receiver enforces its own limits. The receiver's ``note_activity`` method is called when the client
+        answers a ping.
         """
         self.ending: Trailers | None = None
         """The trailers to send, or None until they are known. An empty list ends the response without trailers."""

@@ -272,7 +272,7 @@ class Http2Connection(TimerEntry):
         self._flow.idle_frames += 1  # The acknowledgement may be unsolicited.
         for call in list(self._calls.values()):
             if call.lasting:
-                call.receiver.heard()
+                call.receiver.note_activity()
 
     def _complete(self, event: events.StreamEnded) -> None:
         if (call := self._calls.get(event.stream_id)) is not None:

@@ -36,9 +36,9 @@ class DirectProcedures:
     participants of a call can send data on it or end it.
     """
 
-    def __init__(self, calls: SignalingService, experience: StrategyStats) -> None:
+    def __init__(self, calls: SignalingService, strategy_stats: StrategyStats) -> None:
         self._calls = calls
-        self._experience = experience
+        self._strategy_stats = strategy_stats
 
     @app.pull
     async def call(
@@ -72,7 +72,7 @@ class DirectProcedures:
     @app.pull
     def plan(self, caller: Kind, callee: Kind) -> list[Method]:
         """Return the hole punching methods for two NAT types, most promising first."""
-        return self._experience.order(caller, callee)
+        return self._strategy_stats.order(caller, callee)
 
     @app.pull
     def result(self, ctx: app.Context, call: Name, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
@@ -84,13 +84,13 @@ class DirectProcedures:
         leg = self._calls.leg(ctx.session, call)
         leg.results += 1
         if leg.results <= RESULTS_MAX:
-            self._experience.note(caller, callee, method, opened)
+            self._strategy_stats.note(caller, callee, method, opened)
 
     @app.pull
     def servers(self, ctx: app.Context) -> dict[str, object]:
         """Return the STUN servers, whether TURN is available, and the client's address as the node sees it."""
-        ring = self._calls.describe(ctx.session)
-        return {"stun": ring.stun, "turn": ring.turn, "address": ring.address}
+        invite = self._calls.describe(ctx.session)
+        return {"stun": invite.stun, "turn": invite.turn, "address": invite.address}
 
 
 @app.route("$turn")

@@ -128,14 +128,16 @@ class SignalingService:
             raise errors.LimitExceeded(f"at most {limit} calls per session (direct.calls_per_session_max)")
         leg, realm = self._join(self._random_id(), caller), caller.realm.name
         leg.calling = True
-        ring = _described(caller, leg.call, details.ways)
-        ring.info = details.info
-        wanted = CallTarget(ring, user, session, device, Delegation.of(caller, "direct").patterns)
+        invite = _described(caller, leg.call, details.ways)
+        invite.info = details.info
+        target = CallTarget(invite, user, session, device, Delegation.of(caller, "direct").patterns)
         nodes = self._nodes(realm, Target(internode.SESSION, session) if session else Target(internode.USER, user))
-        ask = Message(kinds.PULL, RING, msgspec.json.encode(wanted), kinds.JSON)
-        asked = [self._call_remote(node, realm, "", ask).addCallback(handshake.read, CallInvite) for node in nodes]
+        request = Message(kinds.PULL, RING, msgspec.json.encode(target), kinds.JSON)
+        attempts = [
+            self._call_remote(node, realm, "", request).addCallback(handshake.read, CallInvite) for node in nodes
+        ]
         try:
-            accepted = await _first([Deferred.fromCoroutine(self._ring(realm, wanted)), *asked])
+            accepted = await _first([Deferred.fromCoroutine(self._invite(realm, target)), *attempts])
             leg.other = accepted.session
         finally:
             spared = leg.other if leg.call in self._of.get(caller, ()) else ""
@@ -155,7 +157,7 @@ class SignalingService:
         leg = self.leg(sender, _call_in(text))
         message = Message(kinds.PUSH, name, text, kinds.RAW if codec == kinds.RAW else kinds.TEXT, sender=sender.sender)
 
-        def gone(failure: Failure) -> Failure:
+        def peer_gone(failure: Failure) -> Failure:
             """Remove this side of the call if the other party no longer exists.
 
             A node that has failed cannot send an end notification, so the ``CallLeg`` would otherwise never be removed.
@@ -166,8 +168,8 @@ class SignalingService:
 
         if leg.other not in self._calls[leg.call]:
             for node in self._nodes(sender.realm.name, Target(internode.SESSION, leg.other)):
-                return self._call_remote(node, sender.realm.name, leg.other, message).addErrback(gone)
-        return execute(self._deliver, leg.other, message).addErrback(gone)
+                return self._call_remote(node, sender.realm.name, leg.other, message).addErrback(peer_gone)
+        return execute(self._deliver, leg.other, message).addErrback(peer_gone)
 
     def describe(self, session: Session) -> CallInvite:
         """Return the description of ``session`` that the other party of a call would receive."""
@@ -202,10 +204,10 @@ class SignalingService:
     ) -> Callable[[], None]:
         """Handle a signaling request from another node, and return a function that cancels it."""
         if message.name == RING:
-            ringing = Deferred.fromCoroutine(self._ring(realm, handshake.read(message, CallTarget)))
+            ringing = Deferred.fromCoroutine(self._invite(realm, handshake.read(message, CallTarget)))
             ringing.addCallbacks(
-                lambda ring: reply(handshake.write(kinds.REPLY, ring)),
-                lambda failure: reply(error_message(_why([failure.value]), 0)),
+                lambda invite: reply(handshake.write(kinds.REPLY, invite)),
+                lambda failure: reply(error_message(_combined_error([failure.value]), 0)),
             )
             return ringing.cancel
         if message.name == END:
@@ -217,20 +219,20 @@ class SignalingService:
 
     # --- this node's sessions -------------------------------------------------------------------------------------
 
-    async def _ring(self, realm: str, wanted: CallTarget) -> CallInvite:
+    async def _invite(self, realm: str, target: CallTarget) -> CallInvite:
         """Invite the matching local sessions, and return a description of the first that accepts."""
-        call = wanted.ring.call
-        message = handshake.write(kinds.PULL, self._with_local_servers(wanted.ring), name=RING)
+        call = target.ring.call
+        message = handshake.write(kinds.PULL, self._with_local_servers(target.ring), name=RING)
 
-        async def ask(leg: CallLeg) -> CallInvite:
+        async def invite_leg(leg: CallLeg) -> CallInvite:
             reply = await self._node.pull_session(leg.session, message, self.config.ring_s)
-            ways = handshake.read(reply, CallAccepted).ways if reply.body.startswith(b"{") else ()
-            leg.other = wanted.ring.session  # set now, because its very next frame may use the call
-            return _described(leg.session, call, ways)
+            path_types = handshake.read(reply, CallAccepted).ways if reply.body.startswith(b"{") else ()
+            leg.other = target.ring.session  # set now, because its very next frame may use the call
+            return _described(leg.session, call, path_types)
 
-        legs = [self._join(call, each) for each in _eligible_sessions(self._hub, realm, wanted)]
+        legs = [self._join(call, each) for each in _eligible_sessions(self._hub, realm, target)]
         try:
-            return await _first([Deferred.fromCoroutine(ask(leg)) for leg in legs])
+            return await _first([Deferred.fromCoroutine(invite_leg(leg)) for leg in legs])
         finally:
             for leg in legs:
                 if not leg.other:
@@ -252,8 +254,8 @@ class SignalingService:
         that accepted.
         """
         for leg in list(self._calls.get(end.body.decode(), {}).values()):
-            passed_over = not leg.calling and leg.session.id != spared
-            if passed_over if end.sender is None else leg.other == end.sender.session:
+            not_chosen = not leg.calling and leg.session.id != spared
+            if not_chosen if end.sender is None else leg.other == end.sender.session:
                 self._remove_leg(leg)
                 self._notify_end(leg)
 
@@ -261,11 +263,11 @@ class SignalingService:
         if not leg.session.ended:
             self._node.push_session(leg.session, _end(leg.call))
 
-    def _with_local_servers(self, ring: CallInvite) -> CallInvite:
+    def _with_local_servers(self, invite: CallInvite) -> CallInvite:
         """Add this node's STUN and TURN details to an invitation for a local client."""
         stun, turn = self._servers()
-        address = ring.address if self.config.guess_ports else ""
-        return msgspec.structs.replace(ring, stun=(*self.config.ice_servers, *stun), turn=turn, address=address)
+        address = invite.address if self.config.guess_ports else ""
+        return msgspec.structs.replace(invite, stun=(*self.config.ice_servers, *stun), turn=turn, address=address)
 
     def _join(self, call: str, session: Session) -> CallLeg:
         if call not in self._calls and len(self._calls) >= self.config.calls_max:
@@ -315,73 +317,77 @@ class SignalingService:
             else:
                 answered.errback(errors.Unavailable(_LOST) if reply is None else error_of(reply))
 
-        asked = msgspec.structs.replace(message, kind=kinds.PULL)
-        stop = remote_nodes.pull(node, realm, Target.for_signaling(session), asked, None, on_reply)
+        request = msgspec.structs.replace(message, kind=kinds.PULL)
+        stop = remote_nodes.pull(node, realm, Target.for_signaling(session), request, None, on_reply)
         return answered
 
 
 _LOST: Final = "the connection to the other side's node was lost"
 
 
-def _described(session: Session, call: str, ways: tuple[str, ...]) -> CallInvite:
+def _described(session: Session, call: str, path_types: tuple[str, ...]) -> CallInvite:
     address = "" if session.peer is None else session.peer.address
     return CallInvite(
-        call, session.id, session.user, session.device, ways=ways, address=address.removeprefix("::ffff:")
+        call, session.id, session.user, session.device, ways=path_types, address=address.removeprefix("::ffff:")
     )
 
 
-def _eligible_sessions(hub: Hub, realm: str, wanted: CallTarget) -> list[Session]:
+def _eligible_sessions(hub: Hub, realm: str, target: CallTarget) -> list[Session]:
     """Return the local sessions to invite, newest first. Raises ``Denied`` or ``NoReceiver``."""
-    place, caller = hub.realms.get(realm), wanted.ring
-    here = [hub.sessions.get(wanted.session)] if place is None or wanted.session else place.users.get(wanted.user, ())
+    local_realm, caller = hub.realms.get(realm), target.ring
+    candidates = (
+        [hub.sessions.get(target.session)]
+        if local_realm is None or target.session
+        else local_realm.users.get(target.user, ())
+    )
     found = [
         each
-        for each in reversed(list(here))
-        if each is not None and each.realm is place and each.peer is not None and each.id != caller.session
-        and wanted.device in ("", each.device)
+        for each in reversed(list(candidates))
+        if each is not None and each.realm is local_realm and each.peer is not None and each.id != caller.session
+        and target.device in ("", each.device)
     ]  # fmt: skip
-    if wanted.session and found:
-        Delegation("direct", wanted.may, caller.user).require_session(wanted.session, found[0])
+    if target.session and found:
+        Delegation("direct", target.may, caller.user).require_session(target.session, found[0])
     if not found:
-        who = f"user {wanted.user}" if wanted.user else f"session {wanted.session}"
-        raise errors.NoReceiver(f"{who} is not connected")
-    willing = [each for each in found if session_may(each, "direct", "user", caller.user or caller.session)]
-    if not willing:
+        description = f"user {target.user}" if target.user else f"session {target.session}"
+        raise errors.NoReceiver(f"{description} is not connected")
+    permitted = [each for each in found if session_may(each, "direct", "user", caller.user or caller.session)]
+    if not permitted:
         raise errors.Denied("the other side has no permission `direct` for this user")
-    return willing[:RUNG_MAX]
+    return permitted[:RUNG_MAX]
 
 
-async def _first(asked: list[Deferred[CallInvite]]) -> CallInvite:
+async def _first(attempts: list[Deferred[CallInvite]]) -> CallInvite:
     """Return the first acceptance and cancel the other invitations. Raise one combined error if all fail."""
     accepted: Deferred[CallInvite] = Deferred()
     refusals: list[BaseException | None] = []
 
     def refused(failure: Failure) -> None:
         refusals.append(failure.value)
-        if len(refusals) == len(asked) and not accepted.called:
-            accepted.errback(_why(refusals))
+        if len(refusals) == len(attempts) and not accepted.called:
+            accepted.errback(_combined_error(refusals))
 
-    for asking in asked:
-        asking.addCallbacks(lambda ring: None if accepted.called else accepted.callback(ring), refused)
+    for attempt in attempts:
+        attempt.addCallbacks(lambda invite: None if accepted.called else accepted.callback(invite), refused)
     try:
         return await accepted
     finally:
-        for asking in asked:
-            asking.cancel()
+        for attempt in attempts:
+            attempt.cancel()
 
 
-def _why(refusals: list[BaseException | None]) -> errors.RelayError:
+def _combined_error(refusals: list[BaseException | None]) -> errors.RelayError:
     """Combine the errors from all of a user's clients into one."""
     known = [each for each in refusals if isinstance(each, errors.RelayError)]
-    there = [each for each in known if not isinstance(each, errors.NoReceiver)]
-    if known and not there:
+    rejections = [each for each in known if not isinstance(each, errors.NoReceiver)]
+    if known and not rejections:
         return known[0]
-    if there and all(isinstance(each, errors.NoProvider) for each in there):
+    if rejections and all(isinstance(each, errors.NoProvider) for each in rejections):
         return errors.Refused("none of the user's clients accepts direct connections")
-    if any(isinstance(each, errors.DeadlineExceeded) for each in there):
+    if any(isinstance(each, errors.DeadlineExceeded) for each in rejections):
         return errors.Refused("no client accepted the call in time", temporary=True)
     reportable = (errors.Refused, errors.Denied, errors.LimitExceeded, errors.Unavailable)
-    return next((each for each in there if isinstance(each, reportable)), errors.Refused("the call was declined"))
+    return next((each for each in rejections if isinstance(each, reportable)), errors.Refused("the call was declined"))
 
 
 def _call_in(text: bytes) -> str:

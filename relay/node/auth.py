@@ -65,7 +65,7 @@ class AuthService(NodeService):
             if looks_like_key(hello.token):
                 raise rejection(peer.listener) from None
             raise
-        return found if self._users is None else self._users.let_in(found)
+        return found if self._users is None else self._users.admit(found)
 
     async def of_token(self, token: str) -> Identity:
         """Verify a JSON Web Token and return its identity. See ``AuthenticatorChain.of_token``."""

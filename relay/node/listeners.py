@@ -193,7 +193,7 @@ class ListenersService(NodeService, MultiService):
 
             equip(service.listener_context, self._node)
         if not {"relay", "websocket"}.isdisjoint(listener.protocols) and listener.transport == "stream":
-            service.listener_context.carriers = self._node[TunnelService].greeting
+            service.listener_context.tunnel_handshake = self._node[TunnelService].greeting
         service.listener_context.common = self._node[AdmissionService].common
         service.listener_context.on_refused = administration.refusals.page(listener.label)
         service.listener_context.on_dropped = administration.refusals.message

@@ -29,11 +29,11 @@ class PacketTransport:
 
     nodelay = True
 
-    def __init__(self, port: CablePort, place: Address, protocol: IProtocol) -> None:
+    def __init__(self, port: CablePort, address: Address, protocol: IProtocol) -> None:
         self.protocol = protocol
         self.paused = False
         self._port = port
-        self._place = place
+        self._peer_address = address
         self._open = True
         self._unsent = b""
 
@@ -52,13 +52,13 @@ class PacketTransport:
             at += size
         self._unsent = data[at:]
         if self._open and whole:
-            self._port.send(whole, self._place)
+            self._port.send(whole, self._peer_address)
 
     def loseConnection(self) -> None:
         """Remove the client and report the connection as lost."""
         if self._open:
             self._open = False
-            self._port.forget(self._place)
+            self._port.remove(self._peer_address)
             self._port.soon(lambda: self.protocol.connectionLost(Failure(ConnectionDone())))
 
     abortConnection = loseConnection
@@ -91,34 +91,34 @@ class CablePort(DatagramPort):
 
     def receive(self, batch: Batch) -> None:
         """Dispatch a batch of datagrams to their connections."""
-        for datagram, place in batch:
+        for datagram, address in batch:
             client = None
             if datagram and packets.size_of(datagram, 0) == len(datagram):
-                client = self._begin(place) if datagram[0] >> 4 == packets.CONNECT else self._clients.get(place)
+                client = self._begin(address) if datagram[0] >> 4 == packets.CONNECT else self._clients.get(address)
             if client is None or client.paused:
                 self.ignored += 1
             else:
                 client.protocol.dataReceived(datagram)
 
-    def send(self, datagrams: list[bytes], place: Address) -> None:
+    def send(self, datagrams: list[bytes], address: Address) -> None:
         """Send datagrams to a client's address."""
         assert self._socket is not None
-        self._socket.send(datagrams, place)
+        self._socket.send(datagrams, address)
 
-    def forget(self, place: Address) -> None:
+    def remove(self, address: Address) -> None:
         """Remove a closed connection. If the port is stopping and this was its last connection, close the socket."""
-        del self._clients[place]
+        del self._clients[address]
         if self.closing and not self._clients:
             self._close()
 
-    def _begin(self, place: Address) -> PacketTransport | None:
+    def _begin(self, address: Address) -> PacketTransport | None:
         """Create a connection for an address, replacing any existing one."""
-        protocol = None if self.closing else self.factory.buildProtocol(address_of(place))
+        protocol = None if self.closing else self.factory.buildProtocol(address_of(address))
         if protocol is None:
             return None
-        if place in self._clients:
-            self._clients[place].loseConnection()
-        client = self._clients[place] = PacketTransport(self, place, protocol)
+        if address in self._clients:
+            self._clients[address].loseConnection()
+        client = self._clients[address] = PacketTransport(self, address, protocol)
         protocol.makeConnection(client)  # type: ignore[arg-type]  # implements enough of ITransport
         return client
 
@@ -133,20 +133,20 @@ class CablePort(DatagramPort):
 class CableEndpoint:
     """A server endpoint that starts a ``CablePort``.
 
-    If ``given`` is a bound socket, the port uses it instead of binding a new one.
+    If ``inherited`` is a bound socket, the port uses it instead of binding a new one.
     """
 
-    def __init__(self, reactor: Any, address: str, reuse_port: bool, given: Any = None) -> None:
+    def __init__(self, reactor: Any, address: str, reuse_port: bool, inherited: Any = None) -> None:
         self._reactor = reactor
         self._address = address
         self._reuse_port = reuse_port
-        self._given = given
+        self._inherited = inherited
 
     def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
         """Start listening. May raise ``ConfigError`` or ``OSError``."""
         assert isinstance(factory, ProtocolDetectorFactory)
         port = CablePort(factory, self._reactor)
-        made = self._given or bound_socket(self._address, self._reuse_port)
-        port.open(DatagramSocket(made, self._reactor, port.receive))
+        sock = self._inherited or bound_socket(self._address, self._reuse_port)
+        port.open(DatagramSocket(sock, self._reactor, port.receive))
         port.startListening()
         return succeed(port)

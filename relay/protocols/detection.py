@@ -34,8 +34,8 @@ from relay.wire.contracts import BINARY_STREAM, BoundedDialect
 log = Logger(namespace="relay.protocols.greeting")
 
 FULL: Final = "the node has reached its connection limit (limits.connections_max)"
-CROWDED: Final = "this address has reached its connection limit (limits.connections_per_address_max)"
-EXPLAINED: Final = (FULL, CROWDED)
+ADDRESS_LIMIT_REACHED: Final = "this address has reached its connection limit (limits.connections_per_address_max)"
+EXPLAINED: Final = (FULL, ADDRESS_LIMIT_REACHED)
 """The rejection messages that are sent to the client.
 
 After any other kind of rejection, the connection is closed at once, because that is cheapest.
@@ -80,12 +80,12 @@ class ProtocolDetector(SetupProtocol):
         found = sniff.sniff(self.data, arrival.listener_context.sniffed(secure))
         if found is None:
             return
-        handoff = arrival.listener_context.passage
+        handoff = arrival.listener_context.handoff
         if handoff is not None:
-            wanted = handoff.wants(found, self.data)
-            if wanted is None:
+            hand_off = handoff.should_hand_off(found, self.data)
+            if hand_off is None:
                 return
-            if wanted:
+            if hand_off:
                 data, self.data = self.data, b""
                 arrival.arrived()
                 pass_on(self.transport, handoff.serve(arrival), data)
@@ -105,14 +105,14 @@ class ProtocolDetector(SetupProtocol):
             pass_on(self.transport, arrival.listener_context.pages.serve(arrival), data)
         elif found == GRPC:
             assert arrival.listener_context.calls is not None
-            arrival.listener_context.calls.take(arrival, self.transport, data)
+            arrival.listener_context.calls.serve_connection(arrival, self.transport, data)
         elif found == sniff.STUN:
             pass_on(self.transport, StunStream(arrival), data)
         elif found == sniff.TLS:
             self._encrypted(data)
         elif found == sniff.RELAY_TUNNEL:
-            assert arrival.listener_context.carriers is not None
-            pass_on(self.transport, arrival.listener_context.carriers(arrival), data)
+            assert arrival.listener_context.tunnel_handshake is not None
+            pass_on(self.transport, arrival.listener_context.tunnel_handshake(arrival), data)
         elif found == sniff.RELAY_SECURE:
             pass_on(
                 self.transport,
@@ -135,11 +135,11 @@ class ProtocolDetector(SetupProtocol):
         if answer:
             self.transport.write(answer)
         elif (
-            not self.arrival.helped
-            and self.arrival.listener_context.spoken
+            not self.arrival.help_sent
+            and self.arrival.listener_context.detectable
             and (answer := help_for(self.arrival, data))
         ):
-            self.arrival.helped = True
+            self.arrival.help_sent = True
             self.transport.write(answer)
             return
         self.drop()
@@ -205,8 +205,8 @@ class ProtocolDetectorFactory:
             return kinds.UNAVAILABLE, ""
         if listener_context.open + listener_context.addresses.in_other_workers >= limits.connections_max:
             return kinds.LIMIT, FULL
-        if not listener_context.has_proxy(host) and listener_context.crowded(host):
-            return kinds.LIMIT, CROWDED
+        if not listener_context.has_proxy(host) and listener_context.is_at_address_limit(host):
+            return kinds.LIMIT, ADDRESS_LIMIT_REACHED
         if self._pace is None:
             self.repace()
         assert self._pace is not None
@@ -229,18 +229,18 @@ class ProtocolDetectorFactory:
         host = host_of(addr)
         refusal = self.refusal(host)
         if refusal is not None:
-            reason, sentence = refusal
+            reason, text = refusal
             listener_context.refused += 1
-            if sentence:
-                listener_context.report(sentence, host, sentence)
+            if text:
+                listener_context.report(text, host, text)
             if (
-                sentence not in EXPLAINED
-                or listener_context.told >= REJECTIONS_MAX
+                text not in EXPLAINED
+                or listener_context.rejections_open >= REJECTIONS_MAX
                 or listener_context.listener.transport != "stream"
             ):
                 return None
             return RejectionProtocol(
-                PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress)), reason, sentence
+                PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress)), reason, text
             )
         # A proxy's connection is not counted by address until its header names the client.
         listener_context.arrive("" if listener_context.has_proxy(host) else host)

@@ -37,13 +37,24 @@ COPIED_BYTES_MAX: Final = 4096
 class StreamOutput:
     """Writes a protocol adapter's bytes to a stream without additional framing. ``machine`` is the adapter."""
 
-    __slots__ = ("_asked", "_paced", "_ready", "_straight", "address", "gate", "machine", "outbox", "session", "told")
+    __slots__ = (
+        "_paced",
+        "_pending_challenge",
+        "_ready",
+        "_write_direct",
+        "address",
+        "gate",
+        "machine",
+        "outbox",
+        "session",
+        "told",
+    )
 
-    def __init__(self, machine: DialectProtocol, outbox: Outbox) -> None:
-        self.machine = machine
-        self._ready = machine.ready
+    def __init__(self, adapter: DialectProtocol, outbox: Outbox) -> None:
+        self.machine = adapter
+        self._ready = adapter.ready
         self.outbox = outbox
-        self._straight = outbox.straight
+        self._write_direct = outbox.straight
         self.gate: WriteBarrier | None = None
         """The write barrier, if any. It holds back output until a pending write to the store has completed."""
         self.session: Session | None = None
@@ -51,7 +62,7 @@ class StreamOutput:
         self.told: Callable[[], object] | None = None
         """A callback for changes in the adapter's session state. It is used only if the session is not persistent."""
         self.address = ""
-        self._asked: Deferred[Any] | None = None
+        self._pending_challenge: Deferred[Any] | None = None
         self._paced = 0
         """The ``AHEAD`` flag of the message that the adapter is currently sending, or 0.
 
@@ -59,18 +70,18 @@ class StreamOutput:
         flag is added to every frame that the adapter writes for the message.
         """
 
-    def ask(self, question: Any) -> Deferred[Any]:
+    def challenge(self, question: Any) -> Deferred[Any]:
         """Send an authentication challenge, and return a Deferred that fires with the client's response."""
         self.machine.challenge(question)
-        self._asked = Deferred()
-        return self._asked
+        self._pending_challenge = Deferred()
+        return self._pending_challenge
 
     def answered(self, answer: object) -> bool:
         """Deliver the client's response to a challenge. Return False if no challenge is pending."""
-        asked, self._asked = self._asked, None
-        if asked is None or asked.called:
+        pending, self._pending_challenge = self._pending_challenge, None
+        if pending is None or pending.called:
             return False
-        asked.callback(answer)
+        pending.callback(answer)
         return True
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
@@ -79,10 +90,10 @@ class StreamOutput:
         frame = shared.frames.get(self._ready.get(shared.name))  # type: ignore[arg-type]  # None is never a key
         if frame is not None:
             outbox = self.outbox
-            if self._straight is None or outbox.paused:
+            if self._write_direct is None or outbox.paused:
                 outbox.send(frame, key, flags | LOOSE)
             else:
-                self._straight(frame)
+                self._write_direct(frame)
             return
         number = self._ready.get(shared.name)
         if self.gate is not None and shared.message.kind == GOODBYE:
@@ -100,9 +111,9 @@ class StreamOutput:
             self.disconnect(INTERNAL, "the server could not write a message")
         self._paced = 0
 
-    def gone(self) -> None:
+    def transport_lost(self) -> None:
         """Release the transport after it has been lost, and notify the protocol adapter."""
-        self._straight = None
+        self._write_direct = None
         self.machine.closed()
         # A traceback ties the dialect and the rejected input into a reference cycle, and the collector runs rarely.
         for error in (self.machine.failed, self.machine.refused):
@@ -120,10 +131,10 @@ class StreamOutput:
             return
         outbox = self.outbox
         if len(body) <= COPIED_BYTES_MAX or outbox.paused:
-            if self._straight is None or outbox.paused:
+            if self._write_direct is None or outbox.paused:
                 outbox.send(head + body, key, flags)
             else:
-                self._straight(head + body)
+                self._write_direct(head + body)
         else:
             # Neither part may be dropped without the other.
             outbox.send(head)
@@ -163,8 +174,8 @@ class WebSocketOutput(StreamOutput):
 
     __slots__ = ("opcode", "whole")
 
-    def __init__(self, machine: DialectProtocol, outbox: Outbox, opcode: int, whole: bool) -> None:
-        super().__init__(machine, outbox)
+    def __init__(self, adapter: DialectProtocol, outbox: Outbox, opcode: int, whole: bool) -> None:
+        super().__init__(adapter, outbox)
         self.opcode = opcode
         self.whole = whole
 

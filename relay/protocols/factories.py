@@ -136,16 +136,16 @@ class _TransportSocket:
     def __init__(self, protocol: Any) -> None:
         self._protocol = protocol
         host = protocol.transport.getHost()
-        self.place: Address = (host.host, host.port)
+        self.local_address: Address = (host.host, host.port)
         self.dropped = 0
 
-    def send(self, datagrams: Sequence[bytes], place: Address) -> None:
+    def send(self, datagrams: Sequence[bytes], address: Address) -> None:
         transport = self._protocol.transport
         if transport is None:
             return
         for datagram in datagrams:
             try:
-                transport.write(datagram, place)
+                transport.write(datagram, address)
             except OSError:
                 self.dropped += 1  # the kernel's buffer is full; the protocols retransmit what matters
 

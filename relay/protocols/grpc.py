@@ -70,7 +70,7 @@ class GrpcSession(StreamProtocol):
             message = with_token(message, self.token)
         super()._receive_first(message)
 
-    def heard(self) -> None:
+    def note_activity(self) -> None:
         """Count activity on the HTTP/2 connection as a heartbeat, so that the client need not answer pings."""
         if self.connection is not None:
             self.connection.heard = True
@@ -100,7 +100,7 @@ class GrpcServer:
         self._answers = answers
         self._open: set[Http2Connection] = set()
 
-    def take(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
+    def serve_connection(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
         """Serve a connection whose first bytes are ``data``."""
         waiting = PendingGrpcConnection(arrival)
         pass_on(transport, waiting, data)
@@ -130,28 +130,30 @@ class GrpcServer:
         from relay.http2.h2_tuning import Http2Options
 
         listener_context = self._listener_context
-        given = listener_context.listener.grpc
-        options = Http2Options(given.calls_max, given.headers_bytes_max, given.idle_frames_max, given.idle_timeout_s)
+        settings = listener_context.listener.grpc
+        options = Http2Options(
+            settings.calls_max, settings.headers_bytes_max, settings.idle_frames_max, settings.idle_timeout_s
+        )
         client: HttpPeer = ListenerHttpPeer(
             arrival.remote, arrival.host, arrival.secure, listener_context.name, arrival.certificate, arrival=arrival
         )
         answer = partial(self._answer, answers)
 
         def lost() -> None:
-            self._open.discard(made)
+            self._open.discard(connection)
             listener_context.leave(arrival.host)
 
-        made = Http2Connection(answer, client, options, listener_context.wheel, lost)
-        self._open.add(made)
-        return made
+        connection = Http2Connection(answer, client, options, listener_context.wheel, lost)
+        self._open.add(connection)
+        return connection
 
     def _answer(self, answers: GrpcMethods, call: GrpcCall) -> Any:
         """Check the client's address and return the handler for ``call``."""
         listener_context, request = self._listener_context, call.request
         address = request.caller.address
         if address != request.client.host and listener_context.gate.admit(address, listener_context.name):
-            sentence = "this address may not connect (allow and deny of the listener)"
-            raise status.GrpcError(status.PERMISSION_DENIED, sentence)
+            text = "this address may not connect (allow and deny of the listener)"
+            raise status.GrpcError(status.PERMISSION_DENIED, text)
         if request.path == answers.session:
             return self._session(call, request)
         return answers.find(call, listener_context.listener.grpc.api)
@@ -162,9 +164,12 @@ class GrpcServer:
 
         listener_context, client = self._listener_context, request.client
         host = request.caller.address
-        if listener_context.open >= listener_context.limits.connections_max or listener_context.crowded(host):
-            sentence = "too many connections (limits.connections_max, limits.connections_per_address_max)"
-            raise status.GrpcError(status.RESOURCE_EXHAUSTED, sentence)
+        if (
+            listener_context.open >= listener_context.limits.connections_max
+            or listener_context.is_at_address_limit(host)
+        ):
+            text = "too many connections (limits.connections_max, limits.connections_per_address_max)"
+            raise status.GrpcError(status.RESOURCE_EXHAUSTED, text)
         arrival = PendingConnection(
             listener_context, client.address, host, secure=client.secure, certificate=client.certificate
         )

@@ -63,13 +63,13 @@ class GrpcDisabledProtocol(SetupProtocol):
 
     def _answer(self, stream: int) -> None:
         fields = {b"content-type": b"application/grpc", b"grpc-status": UNIMPLEMENTED}
-        fields[b"grpc-message"] = why(self.arrival).encode()
+        fields[b"grpc-message"] = unavailable_reason(self.arrival).encode()
         head = STATUS_200 + b"".join(_literal(*each) for each in fields.items())
         self.transport.write(frame(HEADERS, ENDS, stream, head))
         self.drop()
 
 
-def why(arrival: PendingConnection) -> str:
+def unavailable_reason(arrival: PendingConnection) -> str:
     """Return the reason why gRPC is unavailable on this connection."""
     if arrival.listener_context.tls is not None and not arrival.secure:
         return NEEDS_TLS

@@ -120,19 +120,19 @@ def shared_socket(listener: Listener) -> socket.socket:
         raise ConfigError(f"{listener.address}: expected a port number") from None
     interface = options.get("interface", "").replace("\\", "")
     family = socket.AF_INET6 if words[0] == "tcp6" or ":" in interface else socket.AF_INET
-    made = socket.socket(family, socket.SOCK_STREAM)
+    sock = socket.socket(family, socket.SOCK_STREAM)
     try:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if family == socket.AF_INET6:
-            made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        made.bind((interface, port))
-        made.listen(int(options.get("backlog", listener.backlog)))
-        made.setblocking(False)
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        sock.bind((interface, port))
+        sock.listen(int(options.get("backlog", listener.backlog)))
+        sock.setblocking(False)
     except BaseException:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
 def _unix_address(listener: Listener) -> tuple[str, int, int]:
@@ -146,16 +146,16 @@ def unix_socket(listener: Listener) -> socket.socket:
     """Create a listening Unix socket. May raise ``ConfigError`` or ``OSError``."""
     path, mode, backlog = _unix_address(listener)
     remove_stale(path)
-    made = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        made.bind(path)
+        sock.bind(path)
         os.chmod(path, mode)
-        made.listen(backlog)
-        made.setblocking(False)
+        sock.listen(backlog)
+        sock.setblocking(False)
     except BaseException:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
 class ListenerService(Service):
@@ -164,7 +164,7 @@ class ListenerService(Service):
     Args:
         site: Routes HTTP requests. It is required if the listener enables ``http``.
         addresses: The node's connection counts, which all listeners share.
-        given: A function that returns an existing listening socket for the listener, or None to open a new one. The
+        inherited: A function that returns an existing listening socket for the listener, or None to open a new one. The
             service does not close an existing socket.
         answers: A function that returns a Deferred for the table of gRPC methods.
     """
@@ -181,7 +181,7 @@ class ListenerService(Service):
         slow: Slow,
         site: RouteFinder | None = None,
         addresses: AddressCounter | None = None,
-        given: Callable[[Listener], socket.socket | None] = lambda _: None,
+        inherited: Callable[[Listener], socket.socket | None] = lambda _: None,
         answers: Callable[[], Deferred[GrpcMethods]] | None = None,
         demuxes: DatagramDemuxRegistry | None = None,
         turn: Callable[[], TurnServer | None] = lambda: None,
@@ -189,7 +189,7 @@ class ListenerService(Service):
         """Load the certificates without listening yet. May raise ``ConfigError``."""
         self.setName(listener.name or listener.address)  # type: ignore[no-untyped-call]  # Service has no types
         self._reactor = reactor
-        self._given = given
+        self._inherited = inherited
         self._port: IListeningPort | None = None
         self._listening: Deferred[None] | None = None
         self.listener_context = ListenerContext(
@@ -333,25 +333,25 @@ class ListenerService(Service):
 
     def _endpoint(self) -> IStreamServerEndpoint:
         listener = self.listener_context.listener
-        given = self._given(listener)
+        inherited = self._inherited(listener)
         # Each datagram transport is imported only if a listener uses it.
         if listener.transport == "kcp":
             from relay.protocols.kcp.endpoint import KcpEndpoint
 
             assert listener.kcp is not None
             datagrams: IStreamServerEndpoint = KcpEndpoint(
-                self._reactor, listener.kcp, listener.address, listener.reuse_port, given and given.dup()
+                self._reactor, listener.kcp, listener.address, listener.reuse_port, inherited and inherited.dup()
             )
             return datagrams
         if listener.transport == "udp" and CABLE in listener.protocols:
             from relay.protocols.cable_udp import CableEndpoint
 
-            return CableEndpoint(self._reactor, listener.address, listener.reuse_port, given and given.dup())
+            return CableEndpoint(self._reactor, listener.address, listener.reuse_port, inherited and inherited.dup())
         if listener.transport == "udp":
             from relay.protocols.udp.endpoint import UdpEndpoint
 
             return UdpEndpoint(
-                self._reactor, listener.udp, listener.address, listener.reuse_port, given and given.dup()
+                self._reactor, listener.udp, listener.address, listener.reuse_port, inherited and inherited.dup()
             )
         if listener.transport == "stun" and listener.address.startswith("udp:"):
             from relay.protocols.stun.port import StunEndpoint
@@ -363,21 +363,21 @@ class ListenerService(Service):
             assert self.contexts is not None
             return QuicEndpoint(
                 self._reactor, listener.quic, self.contexts, listener.address, listener.reuse_port,
-                given and given.dup(), listener.protocols,
+                inherited and inherited.dup(), listener.protocols,
             )  # fmt: skip
-        if given is not None:
-            adopted = AdoptedStreamServerEndpoint(self._reactor, given.fileno(), given.family)
+        if inherited is not None:
+            adopted = AdoptedStreamServerEndpoint(self._reactor, inherited.fileno(), inherited.family)
             return SystemdEndpoint(self._reactor, adopted)
         if listener.reuse_port:
-            made = shared_socket(listener)
+            sock = shared_socket(listener)
             try:
                 # Give the endpoint its own copy of the descriptor.
                 endpoint: IStreamServerEndpoint = AdoptedStreamServerEndpoint(
-                    self._reactor, os.dup(made.fileno()), made.family
+                    self._reactor, os.dup(sock.fileno()), sock.family
                 )
                 return endpoint
             finally:
-                made.close()
+                sock.close()
         words = endpoint_words(listener.address)
         if words[0] == "unixpacket":
             from relay.protocols.unix_packet import UnixPacketEndpoint
@@ -401,7 +401,7 @@ def _listen_with(endpoint: IStreamServerEndpoint, factory: ProtocolDetectorFacto
     return endpoint.listen(factory)
 
 
-def why_not(error: OSError) -> str:
+def describe_bind_error(error: OSError) -> str:
     """Describe a bind error, with a remedy if there is one."""
     remedy = {
         errno.EADDRINUSE: "; stop the program that uses it, perhaps another node, or choose another address",
@@ -416,7 +416,7 @@ def _listen_error(listener: Listener, error: BaseException | None) -> BaseExcept
     if isinstance(error, CannotListenError):
         error = error.socketError
     if isinstance(error, OSError):
-        return ConfigError(f"cannot listen on {listener.address}: {why_not(error)}")
+        return ConfigError(f"cannot listen on {listener.address}: {describe_bind_error(error)}")
     if isinstance(error, ValueError | TypeError | KeyError | IndexError | OverflowError):
         return ConfigError(f"{listener.address} is not a valid Twisted endpoint: {error}")
     return error

@@ -96,7 +96,7 @@ class GrpcAcceptor(Protocol):
     def stop(self) -> None:
         """Reject new calls, and close each connection when its current calls have finished."""
 
-    def take(
+    def serve_connection(
         self, arrival: PendingConnection, transport: Any, data: bytes
     ) -> None:
         """Serve a connection that starts with ``data``, and call ``ListenerContext.leave`` when it ends."""
@@ -105,7 +105,7 @@ class GrpcAcceptor(Protocol):
 class ConnectionHandoff(Protocol):
     """Hands a connection to another worker process, if only that worker can serve it."""
 
-    def wants(self, protocol: str, data: bytes) -> bool | None:
+    def should_hand_off(self, protocol: str, data: bytes) -> bool | None:
         """Return whether to hand off a connection, given its ``protocol`` and its first bytes, ``data``.
 
         Return None if more bytes are needed to decide.
@@ -138,16 +138,16 @@ class ListenerContext:
         plain: Whether an encrypted listener also accepts unencrypted connections.
         identity: The node's private key if the listener uses relay's secure channel (an alternative to TLS). Otherwise
             it is empty.
-        carriers: Creates the handshake protocol for a tunnel client's connection.
+        tunnel_handshake: Creates the handshake protocol for a tunnel client's connection.
         common: State shared by the connections of each protocol. See ``ListenerSettings``.
         web: Where to redirect HTTP clients that this listener cannot serve.
         workers: Forwards datagrams to the other workers that share the port.
         demuxes: The demultiplexers for the node's UDP addresses.
         turn: Returns the node's TURN server, if it has one.
         sharers: The number of processes that share the port.
-        passage: Hands connections to the worker that must serve them.
+        handoff: Hands connections to the worker that must serve them.
         open: The number of open connections.
-        told: The number of rejected connections that are still open so that the client can be told why.
+        rejections_open: The number of rejected connections that are still open so that the client can be told why.
         unknown: The number of connections closed because their protocol was not recognized.
         on_refused: Called with the client's address, the origin and the reason when an origin is rejected.
         on_dropped: Records a message that a protocol adapter rejected or dropped. See ``RejectionLog.message``.
@@ -169,16 +169,16 @@ class ListenerContext:
     pages: HttpAcceptor | None = None
     websockets: WebSocketAcceptor | None = None
     calls: GrpcAcceptor | None = None
-    carriers: Callable[[PendingConnection], SetupProtocol] | None = None
+    tunnel_handshake: Callable[[PendingConnection], SetupProtocol] | None = None
     common: dict[str, Any] = attrs.field(factory=dict)
     web: HttpLocation | None = None
     workers: WorkerHandoff | None = None
     demuxes: DatagramDemuxRegistry = attrs.field(factory=DatagramDemuxRegistry)
     turn: Callable[[], TurnServer | None] = lambda: None
     sharers: int = 1
-    passage: ConnectionHandoff | None = None
+    handoff: ConnectionHandoff | None = None
     open: int = 0
-    told: int = 0
+    rejections_open: int = 0
     refused: int = 0
     unknown: int = 0
     expired: int = 0
@@ -188,7 +188,7 @@ class ListenerContext:
     locality: ClientAddressResolver = attrs.field(init=False)
     _log_throttle: LogThrottle = attrs.field(init=False)
     _warned: LogThrottle = attrs.field(init=False)
-    spoken: tuple[str, ...] = attrs.field(init=False)
+    detectable: tuple[str, ...] = attrs.field(init=False)
     quiet: bool = attrs.field(init=False)
     """Whether protocol detection is skipped.
 
@@ -206,13 +206,13 @@ class ListenerContext:
         self.listener = listener
         rows = registry.on_streams(listener.protocols)
         names = tuple(row.name for row in rows if row.first != registry.ANY)
-        if not set(listener.protocols).isdisjoint((*registry.CARRIERS, registry.ADMIN)):
+        if not set(listener.protocols).isdisjoint((*registry.TRANSPORTS, registry.ADMIN)):
             names += (sniff.HTTP,)
         names += tuple(each for each in (registry.GRPC, registry.PROXY) if each in listener.protocols)
-        self.spoken = (*names, *(row.name for row in rows if row.first == registry.ANY))
+        self.detectable = (*names, *(row.name for row in rows if row.first == registry.ANY))
         self.quiet = not names and all(row.quiet for row in rows)
         if listener.transport == "stun":
-            self.spoken = (sniff.STUN,)
+            self.detectable = (sniff.STUN,)
         self.locality = ClientAddressResolver(listener.proxies, listener.websocket.origins)
 
     def has_proxy(self, host: str) -> bool:
@@ -230,7 +230,7 @@ class ListenerContext:
         self.addresses.leave(host)
         young_objects.count_close()
 
-    def crowded(self, host: str) -> bool:
+    def is_at_address_limit(self, host: str) -> bool:
         """Return whether ``host`` has reached the per-address limit, including connections still being set up."""
         return self.addresses.of(host) >= self.limits.connections_per_address_max
 
@@ -238,13 +238,13 @@ class ListenerContext:
         """Return cryptographically random bytes for protocol adapters to use."""
         return os.urandom(size)
 
-    def report(self, cause: str, host: str, sentence: str) -> None:
+    def report(self, cause: str, host: str, text: str) -> None:
         """Log why ``host`` was rejected, at most once a second for each ``cause``."""
         others = self._log_throttle.due(cause)
         if others is not None:
             log.warn(
                 "refused a connection from {host} on {listener}: {sentence}{others}",
-                host=host or "local", listener=self.name, sentence=sentence, others=and_others(others),
+                host=host or "local", listener=self.name, sentence=text, others=and_others(others),
             )  # fmt: skip
 
     def warn(self, cause: str, sentence: str) -> None:
@@ -271,7 +271,7 @@ class ListenerContext:
         ``secure`` is true if the connection is already encrypted.
         """
         outer = sniff.TLS if self.tls is not None else sniff.RELAY_SECURE if self.identity else ""
-        inner = self.spoken if self.carriers is None else (*self.spoken, sniff.RELAY_TUNNEL)
+        inner = self.detectable if self.tunnel_handshake is None else (*self.detectable, sniff.RELAY_TUNNEL)
         if not outer or secure:
             return inner
         return (outer, *inner) if self.plain else (outer,)
@@ -285,7 +285,7 @@ class PendingConnection:
         host, remote: The client's address, as reported by the proxy if there is one.
         channel: Whether the connection uses the secure channel.
         key: The public key with which the client authenticated on that channel.
-        helped: Whether a help message has been sent because the input looked like text that a person had typed.
+        help_sent: Whether a help message has been sent because the input looked like text that a person had typed.
         deadline: The timer for the handshake timeout.
         local: Whether the client is on this host.
     """
@@ -298,20 +298,22 @@ class PendingConnection:
     certificate: str = ""
     channel: bool = False
     key: str = ""
-    helped: bool = False
+    help_sent: bool = False
     deadline: TimerCall | None = None
     local: bool = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self.local = on_this_machine(self.host, None)
 
-    def speaks_for(self, host: str) -> bool:
+    def set_proxied_host(self, host: str) -> bool:
         """Count the connection under ``host``, the client address that a proxy reported.
 
         Return whether that client is admitted.
         """
         listener_context = self.listener_context
-        admitted = not listener_context.crowded(host) and not listener_context.gate.admit(host, listener_context.name)
+        admitted = not listener_context.is_at_address_limit(host) and not listener_context.gate.admit(
+            host, listener_context.name
+        )
         listener_context.leave("")
         listener_context.arrive(host)
         self.host = host
@@ -338,9 +340,9 @@ class PendingConnection:
         """The transport's name for logs and metrics, such as ``tcp`` or ``tls``."""
         if self.channel:
             return "secure"
-        carrier = self.listener_context.listener.transport
-        if carrier != "stream":
-            return carrier
+        transport = self.listener_context.listener.transport
+        if transport != "stream":
+            return transport
         return "tls" if self.secure else "unix" if self.unix else "tcp"
 
 
@@ -393,10 +395,10 @@ class SetupProtocol:
         arrival = self.arrival
         if arrival.deadline is None:
             arrival.expect(transport)
-            wanted = arrival.listener_context.listener.nodelay
+            nodelay = arrival.listener_context.listener.nodelay
             # relay's transports expose the current value. Querying the socket would cost as much as setting it.
-            if not arrival.unix and wanted != getattr(transport, "nodelay", False):
-                transport.setTcpNoDelay(wanted)
+            if not arrival.unix and nodelay != getattr(transport, "nodelay", False):
+                transport.setTcpNoDelay(nodelay)
 
     def dataReceived(self, data: bytes) -> None:
         """Buffer the data and call ``step``. TLS can deliver data after ``loseConnection``; such data is ignored."""

@@ -58,11 +58,28 @@ class Peer(BufferedPeer):
     """
 
     __slots__ = (
-        "_deadline", "_forgotten_bytes", "_io", "_line", "_listener_context", "_orderly", "_pauses", "address", "apart",
-        "certificate", "dialect", "fits", "fresh", "key", "listener", "local", "loose", "machine", "transport",
+        "_deadline",
+        "_discarded_bytes",
+        "_io",
+        "_listener_context",
+        "_orderly",
+        "_output",
+        "_pauses",
+        "address",
+        "apart",
+        "certificate",
+        "dialect",
+        "fits",
+        "fresh",
+        "key",
+        "listener",
+        "local",
+        "loose",
+        "machine",
+        "transport",
     )  # fmt: skip
 
-    carrier = 0
+    encoding_offset = 0
     """A number that is added to a protocol adapter's encoding ID. It differs for each kind of transport.
 
     Encoded frames are cached by encoding ID and include the transport's framing, so a WebSocket connection must not use
@@ -83,7 +100,7 @@ class Peer(BufferedPeer):
         self.encode: Callable[[Message], Frame] = contained(dialect.encode)
         self.machine = dialect if isinstance(dialect, DialectProtocol) else None
         # A dialect's cached frames include the transport's framing, so they are shared per kind of transport.
-        self.encoding = dialect.encoding + (0 if self.machine is None else self.carrier)
+        self.encoding = dialect.encoding + (0 if self.machine is None else self.encoding_offset)
         self.address = arrival.host
         self.listener = listener_context.name
         self.certificate = arrival.certificate
@@ -98,31 +115,31 @@ class Peer(BufferedPeer):
         self._orderly = False
         slow = listener_context.listener.slow or listener_context.slow
         # Skip the outbox's batching if the transport coalesces writes, unless they are compressed or encrypted.
-        straight = write is None and transport not in SECURE and getattr(io, "joins_writes", False)
-        box = WriteThroughOutbox if straight else Outbox
+        direct_writes = write is None and transport not in SECURE and getattr(io, "joins_writes", False)
+        box = WriteThroughOutbox if direct_writes else Outbox
         if transport in SECURE and self.machine is not None and self.machine.aligned_records:
             box = AlignedOutbox
         self.outbox = box(listener_context.flusher, write or io.write, slow, self._overflow)
         # A wrapper method here would add a sixth to the cost of each delivery.
         self.send: Callable[..., None] = self.outbox.send
-        self._line: StreamOutput | None = None
+        self._output: StreamOutput | None = None
         if self.machine is not None:
-            self._line = self.machine.line = self.line(self.machine, write is not None)
-            self.send = self._line.send
-            self._line.address = arrival.host
+            self._output = self.machine.line = self.build_output(self.machine, write is not None)
+            self.send = self._output.send
+            self._output.address = arrival.host
             if arrival.certificate:
                 self.machine.certificate = arrival.certificate
         self._listener_context = listener_context
         self._io: StreamTransport | None = io
         self._pauses = NOT_PAUSED
         self._deadline: TimerCall | None = None
-        self._forgotten_bytes = 0
+        self._discarded_bytes = 0
         if slow.policy != "disconnect":
             self.freshen()
 
-    def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
-        """Create the output object that the protocol adapter ``machine`` writes to."""
-        return StreamOutput(machine, self.outbox)
+    def build_output(self, adapter: DialectProtocol, whole: bool) -> StreamOutput:
+        """Create the output object that the protocol adapter ``adapter`` writes to."""
+        return StreamOutput(adapter, self.outbox)
 
     def queued_bytes(self) -> int:
         """Return the number of output bytes that are waiting to be sent.
@@ -130,10 +147,14 @@ class Peer(BufferedPeer):
         This counts the outbox, the protocol adapter's own queue, and output that is held back until a write to the
         store completes.
         """
-        line = self._line
-        if line is None:
+        output = self._output
+        if output is None:
             return self.outbox.queued_bytes
-        return self.outbox.queued_bytes + line.machine.own_queue_bytes + (0 if line.gate is None else line.gate.bytes)
+        return (
+            self.outbox.queued_bytes
+            + output.machine.own_queue_bytes
+            + (0 if output.gate is None else output.gate.bytes)
+        )
 
     def unsent(self) -> int:
         """Return how many of the session's frames are known never to have reached the transport.
@@ -153,7 +174,7 @@ class Peer(BufferedPeer):
         if self._io is not None:
             self.outbox.on_overflow = overflowed
             # Third-party protocols cannot tell a client that frames were dropped, so the drop is only recorded.
-            self.outbox.skip_frame = skip_frame if self._line is None else _record_only(skip_frame, self._line)
+            self.outbox.skip_frame = skip_frame if self._output is None else _record_only(skip_frame, self._output)
 
     def freshen(self) -> None:
         """Buffer unsent output in the outbox rather than the kernel, so that newer messages can replace older ones."""
@@ -163,18 +184,18 @@ class Peer(BufferedPeer):
         if self._io is not None:
             shrink_send_buffer(self._io, self._listener_context.limits.unsent_bytes_max)
 
-    def pause(self, why: str) -> None:
-        """Pause reading for the reason ``why``. Data that has already been read is still delivered."""
+    def pause(self, reason: str) -> None:
+        """Pause reading for the reason ``reason``. Data that has already been read is still delivered."""
         if self._io is None or self.ended:
             return
         if not self._pauses:
             self._io.pauseProducing()
-        self._pauses |= {why}
+        self._pauses |= {reason}
 
-    def resume(self, why: str) -> None:
+    def resume(self, reason: str) -> None:
         """Clear one reason for pausing, and resume reading if it was the last."""
-        if why in self._pauses:
-            self._pauses -= {why}
+        if reason in self._pauses:
+            self._pauses -= {reason}
             if not self._pauses and self._io is not None:
                 self._io.resumeProducing()
 
@@ -184,9 +205,9 @@ class Peer(BufferedPeer):
         Reading is paused during authentication. This method resumes reading so that the response can arrive, and then
         pauses it again.
         """
-        if self._line is None:
+        if self._output is None:
             raise Unsupported(f"{self.dialect} has no challenges")
-        response = self._line.ask(question)
+        response = self._output.challenge(question)
         self.resume("auth")
         try:
             return await response
@@ -205,15 +226,15 @@ class Peer(BufferedPeer):
         """Return the transport's own closing frame, or ``b""`` if it has none."""
         return b""
 
-    def end(self, why: str, last: bytes, orderly: bool = False) -> None:
+    def end(self, reason: str, last: bytes, orderly: bool = False) -> None:
         """Send the final bytes ``last`` and start closing.
 
-        ``why`` is the reason to log. ``orderly`` is true if the client asked to close.
+        ``reason`` is the reason to log. ``orderly`` is true if the client asked to close.
         """
         io = self._io
         if io is None or self.ended:
             return
-        self.ended = why
+        self.ended = reason
         self._orderly = orderly
         if last:
             self.outbox.send(last, None, CONTROL)
@@ -231,17 +252,17 @@ class Peer(BufferedPeer):
         else:
             io.loseConnection()
 
-    def forget(self, data: bytes) -> None:
+    def discard(self, data: bytes) -> None:
         """Discard data received after ``close``. Abort the connection if the total exceeds ``LINGER_BYTES_MAX``."""
-        self._forgotten_bytes += len(data)
-        if self._forgotten_bytes > LINGER_BYTES_MAX and self._io is not None:
+        self._discarded_bytes += len(data)
+        if self._discarded_bytes > LINGER_BYTES_MAX and self._io is not None:
             self._io.abortConnection()
 
-    def gone(self, reason: Failure) -> tuple[str, bool]:
+    def transport_lost(self, reason: Failure) -> tuple[str, bool]:
         """Release all resources after the transport is lost, and return the arguments for ``IConnection.lost``."""
         self.outbox.abandon()
-        if self._line is not None:
-            self._line.gone()
+        if self._output is not None:
+            self._output.transport_lost()
         self._io = None
         self._pauses = NOT_PAUSED
         if self._deadline is not None:
@@ -256,13 +277,13 @@ class Peer(BufferedPeer):
         self.close(kinds.SLOW_CONSUMER)
 
 
-def _record_only(skip_frame: Callable[[int], Frame], line: StreamOutput) -> Callable[[int], bytes]:
+def _record_only(skip_frame: Callable[[int], Frame], output: StreamOutput) -> Callable[[int], bytes]:
     """Wrap ``skip_frame`` so that dropped frames are counted and logged, but no notice is sent to the client."""
 
     def skipped(count: int) -> bytes:
         skip_frame(count)
         error = Full("messages were dropped, because the client reads too slowly (slow.queue_bytes_max)")
-        line.rejected(error, kinds.EVENT)
+        output.rejected(error, kinds.EVENT)
         return b""
 
     return skipped

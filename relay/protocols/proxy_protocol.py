@@ -143,7 +143,7 @@ class ProxyHeader(SetupProtocol):
         if info.host:
             address = IPv6Address if ":" in info.host else IPv4Address
             arrival.remote = address("TCP", info.host, info.port)
-            if not arrival.speaks_for(host_of(arrival.remote)):
+            if not arrival.set_proxied_host(host_of(arrival.remote)):
                 self.refuse()
                 return
         data, self.data = self.data[info.size :], b""

@@ -52,7 +52,7 @@ class RejectionProtocol(SetupProtocol):
     def connectionMade(self) -> None:
         """Start a short timeout for the first bytes."""
         listener_context = self.arrival.listener_context
-        listener_context.told += 1
+        listener_context.rejections_open += 1
         self.arrival.deadline = listener_context.wheel.after(REJECTION_TIMEOUT_S, self.transport.abortConnection)
 
     def step(self) -> None:
@@ -75,7 +75,7 @@ class RejectionProtocol(SetupProtocol):
 
     def connectionLost(self, reason: object) -> None:
         """Stop counting this connection towards ``REJECTIONS_MAX``."""
-        self.arrival.listener_context.told -= 1
+        self.arrival.listener_context.rejections_open -= 1
         self.arrival.arrived()
         self.transport = None
 
@@ -85,13 +85,13 @@ def directions(arrival: PendingConnection, data: bytes) -> bytes:
     listener_context, web = arrival.listener_context, arrival.listener_context.web
     if not data.startswith(sniff.PREFIXES[sniff.HTTP]):
         return b""
-    wants_tls = listener_context.tls is not None and not arrival.secure
-    sentence = "this port needs TLS" if wants_tls else "this port speaks relay's own protocol, not HTTP"
+    needs_tls = listener_context.tls is not None and not arrival.secure
+    text = "this port needs TLS" if needs_tls else "this port speaks relay's own protocol, not HTTP"
     found = _REQUEST.match(data)
     if web is None or found is None or (web.local and not arrival.local):
-        return error_response(HTTPStatus.BAD_REQUEST, sentence)
-    place = f"{web.scheme}://{found[2].decode()}:{web.port}{found[1].decode()}"
-    return error_response(HTTPStatus.TEMPORARY_REDIRECT, f"{sentence}; the page is {place}", [("Location", place)])
+        return error_response(HTTPStatus.BAD_REQUEST, text)
+    url = f"{web.scheme}://{found[2].decode()}:{web.port}{found[1].decode()}"
+    return error_response(HTTPStatus.TEMPORARY_REDIRECT, f"{text}; the page is {url}", [("Location", url)])
 
 
 def help_for(arrival: PendingConnection, data: bytes) -> bytes:
@@ -99,7 +99,7 @@ def help_for(arrival: PendingConnection, data: bytes) -> bytes:
     listener_context = arrival.listener_context
     if (
         RELAY not in listener_context.listener.protocols
-        or arrival.listener_context.sniffed(arrival.secure) != listener_context.spoken
+        or arrival.listener_context.sniffed(arrival.secure) != listener_context.detectable
     ):
         return b""
     return HELP if is_typed(data) else b""

@@ -50,7 +50,7 @@ class StreamProtocol:
 
     __slots__ = ("connection", "dialect", "lane", "listener_context", "peer", "receive", "transport")
 
-    laned: tuple[type, ...] = (BinaryStream,)
+    fast_path_dialects: tuple[type, ...] = (BinaryStream,)
     """The dialects whose frames the fast path can read directly from ``dataReceived``."""
 
     def __init__(self, listener_context: ListenerContext, peer: Peer, dialect: BoundedDialect) -> None:
@@ -123,7 +123,7 @@ class StreamProtocol:
         """Decode ``data`` and pass each complete message to the core."""
         peer = self.peer
         if peer.ended:
-            peer.forget(data)
+            peer.discard(data)
             return
         try:
             if self.lane is not None:
@@ -138,7 +138,7 @@ class StreamProtocol:
                 self.receive(message)
                 if peer.ended:
                     return
-            if self.dialect.failed is not None and not self._helped(data):
+            if self.dialect.failed is not None and not self._send_help_if_typed(data):
                 self.fail(self.dialect.failed)
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
             self.broken()
@@ -146,17 +146,17 @@ class StreamProtocol:
     def connectionLost(self, reason: Failure) -> None:
         """Notify the core and release all references."""
         self.listener_context.leave(self.peer.address)
-        text, clean = self.peer.gone(reason)
+        text, clean = self.peer.transport_lost(reason)
         connection, self.connection = self.connection, None
         self.transport = self.lane = None
-        self.receive = _nowhere
+        self.receive = _discard
         if connection is not None:
             try:
                 connection.lost(text, clean)
             except Exception:  # noqa: BLE001 - a bug must not reach the reactor
                 log.failure("unexpected error while closing a connection")
 
-    def _helped(self, data: bytes) -> bool:
+    def _send_help_if_typed(self, data: bytes) -> bool:
         """Send a help line if ``data`` is text that a person typed on a JSON connection.
 
         Return whether help was sent. If it was, the connection stays open.
@@ -173,7 +173,7 @@ class StreamProtocol:
         self.dialect.frame_bytes_max = self.listener_context.limits.frame_bytes_max
         self.receive = self.connection.receive
         gate = self.listener_context.gate
-        if isinstance(gate, ConnectionAdmission) and type(self.dialect) in self.laned:
+        if isinstance(gate, ConnectionAdmission) and type(self.dialect) in self.fast_path_dialects:
             self.lane = gate.lane
         self.receive(message)
 
@@ -193,5 +193,5 @@ class DialectStreamProtocol(StreamProtocol):
         StreamProtocol.dataReceived(self, data)
 
 
-def _nowhere(message: Message) -> None:
+def _discard(message: Message) -> None:
     """Discard a message that arrives after the connection was lost."""

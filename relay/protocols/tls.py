@@ -68,19 +68,21 @@ def context_of(options: config.Tls, protocols: Collection[str] = ()) -> SSL.Cont
     try:
         context.use_certificate_chain_file(options.certificate)
     except SSL.Error as error:
-        raise ConfigError(f"{options.certificate}: no PEM certificate ({_why(error)})") from None
+        raise ConfigError(f"{options.certificate}: no PEM certificate ({_describe_error(error)})") from None
     key = _private_key(options)
     try:
         context.use_privatekey(key)
         context.check_privatekey()
     except SSL.Error as error:
-        raise ConfigError(f"{options.key}: not the private key of {options.certificate} ({_why(error)})") from None
+        raise ConfigError(
+            f"{options.key}: not the private key of {options.certificate} ({_describe_error(error)})"
+        ) from None
     if options.client_ca:
         try:
             context.load_verify_locations(options.client_ca)
             context.load_client_ca(os.fsencode(options.client_ca))
         except SSL.Error as error:
-            raise ConfigError(f"{options.client_ca}: no PEM certificates ({_why(error)})") from None
+            raise ConfigError(f"{options.client_ca}: no PEM certificates ({_describe_error(error)})") from None
         required = SSL.VERIFY_FAIL_IF_NO_PEER_CERT if options.client_required else 0
         context.set_verify(SSL.VERIFY_PEER | required, _verified)
     elif options.client_required:
@@ -115,21 +117,21 @@ def _readable(path: str) -> None:
         raise ConfigError(f"{path}: {error.strerror or error}") from None
 
 
-def _why(error: SSL.Error) -> str:
+def _describe_error(error: SSL.Error) -> str:
     reasons = error.args[0] if error.args else ()
     return reasons[0][2] if reasons else "it cannot be read"
 
 
-def _select(spoken: tuple[bytes, ...], connection: SSL.Connection, offered: list[bytes]) -> bytes:
+def _select(supported: tuple[bytes, ...], connection: SSL.Connection, offered: list[bytes]) -> bytes:
     """Choose the ALPN protocol. If none matches, raise ``SSL.Error``, which sends the client an alert."""
-    for name in spoken:
+    for name in supported:
         if name in offered:
             return name
     raise SSL.Error([("", "", f"no protocol in common: the client offers {b', '.join(offered)!r}")])
 
 
-def _verified(connection: SSL.Connection, certificate: Any, error: int, depth: int, good: int) -> bool:
-    return bool(good)
+def _verified(connection: SSL.Connection, certificate: Any, error: int, depth: int, ok: int) -> bool:
+    return bool(ok)
 
 
 def common_name(transport: Any) -> str:
@@ -163,7 +165,7 @@ class TlsContexts:
         self.failures = 0
         self._stamp = _stamp(options)
         self.named = SniCertificates(load, _stamp)
-        self.current = self._made(options)
+        self.current = self._build_context(options)
         """The context for new connections, as returned by ``load``."""
         self._watch = LoopingCall(self.check)
         self._watch.clock = clock
@@ -181,7 +183,7 @@ class TlsContexts:
     def configure(self, options: config.Tls) -> None:
         """Switch to new TLS settings, or raise ``ConfigError`` without changing anything."""
         stamp = _stamp(options)
-        self.current = self._made(options)
+        self.current = self._build_context(options)
         self._stamp = stamp
         running = self._watch.running
         self.stop()
@@ -192,12 +194,12 @@ class TlsContexts:
     def check(self) -> None:
         """Reload the files if any of them has changed."""
         stamp = _stamp(self.options)
-        self.named.look(self.options)
+        self.named.scan(self.options)
         if stamp == self._stamp:
             return
         self._stamp = stamp
         try:
-            self.current = self._made(self.options)
+            self.current = self._build_context(self.options)
         except ConfigError as error:
             self.failures += 1
             log.error("reloading the certificate failed; the old one stays in use: {error}", error=str(error))
@@ -205,9 +207,9 @@ class TlsContexts:
             self.reloads += 1
             log.info("reloaded the certificate {certificate}", certificate=self.options.certificate)
 
-    def _made(self, options: config.Tls) -> Any:
+    def _build_context(self, options: config.Tls) -> Any:
         context = self._load(options)
-        self.named.look(options)
+        self.named.scan(options)
         if options.directory:
             context.set_tlsext_servername_callback(self.named.choose)
         return context

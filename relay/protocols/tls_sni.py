@@ -43,7 +43,7 @@ class SniCertificates:
         self._files: dict[str, tuple[object, SniCertificate | None]] = {}
         self._names: dict[str, SniCertificate] = {}
 
-    def look(self, options: config.Tls) -> None:
+    def scan(self, options: config.Tls) -> None:
         """Scan the directory and load the certificates that have changed."""
         files: dict[str, tuple[object, SniCertificate | None]] = {}
         for pair in _pairs(options):
@@ -83,11 +83,11 @@ def _pairs(options: config.Tls) -> Iterator[config.Tls]:
     if not options.directory:
         return
     yield options
-    folder = Path(options.directory)
-    for file in sorted(folder.glob("*.crt")):
+    directory = Path(options.directory)
+    for file in sorted(directory.glob("*.crt")):
         if file.with_suffix(".key").exists():
             yield replace(options, certificate=str(file), key=str(file.with_suffix(".key")))
-    for file in sorted(folder.glob("*/fullchain.pem")):
+    for file in sorted(directory.glob("*/fullchain.pem")):
         yield replace(options, certificate=str(file), key=str(file.with_name("privkey.pem")))
 
 

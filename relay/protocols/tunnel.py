@@ -38,13 +38,13 @@ class MuxTarget(Protocol):
     def receive(self, data: bytes) -> None:
         """Handle bytes from the connection."""
 
-    def writable(self, yes: bool) -> None:
+    def writable(self, is_writable: bool) -> None:
         """Resume or pause output as the connection's send buffer drains or fills."""
 
     def cut(self) -> None:
         """Handle the loss of the connection."""
 
-    def close(self, why: str) -> None:
+    def close(self, reason: str) -> None:
         """Close the session permanently."""
 
 
@@ -81,9 +81,9 @@ class MuxProtocol(protocol.Protocol):
 
     transport: Any
 
-    def __init__(self, arrival: PendingConnection, carrier: MuxTarget) -> None:
+    def __init__(self, arrival: PendingConnection, mux_session: MuxTarget) -> None:
         self._arrival = arrival
-        self._carrier: MuxTarget | None = carrier
+        self._mux_session: MuxTarget | None = mux_session
         self._soon = at_turn_end(arrival.listener_context.clock)
         self._gathered: list[bytes] = []
 
@@ -93,9 +93,9 @@ class MuxProtocol(protocol.Protocol):
 
     def cut(self, gently: bool) -> None:
         """Close the connection. If ``gently`` is true, first send the buffered data, within the handshake timeout."""
-        if self._carrier is None:
+        if self._mux_session is None:
             return
-        self._carrier = None
+        self._mux_session = None
         self.transport.unregisterProducer()
         if gently:
             self._arrival.expect(self.transport)
@@ -103,13 +103,13 @@ class MuxProtocol(protocol.Protocol):
         else:
             self.transport.abortConnection()
 
-    def _hand_on_gathered(self) -> None:
+    def _flush_gathered(self) -> None:
         gathered, self._gathered = self._gathered, []
         if gathered:
-            self._hand_on(b"".join(gathered))
+            self._forward(b"".join(gathered))
 
-    def _hand_on(self, data: bytes) -> None:
-        session = self._carrier
+    def _forward(self, data: bytes) -> None:
+        session = self._mux_session
         if session is not None:
             try:
                 session.receive(data)
@@ -134,30 +134,30 @@ class MuxProtocol(protocol.Protocol):
         Encrypted records arrive one at a time, so they are collected and passed on once per reactor iteration.
         """
         if not self._arrival.secure:
-            self._hand_on(data)
+            self._forward(data)
             return
         if not self._gathered:
-            self._soon(self._hand_on_gathered)
+            self._soon(self._flush_gathered)
         self._gathered.append(data)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
         """Detach from the session, which then waits for the client to reconnect."""
-        self._hand_on_gathered()
+        self._flush_gathered()
         self._arrival.arrived()
         self._arrival.listener_context.leave(self._arrival.host)
-        session, self._carrier = self._carrier, None
+        session, self._mux_session = self._mux_session, None
         if session is not None:
             session.cut()
 
     # --- IPushProducer ----------------------------------------------------------------------------------------------
 
     def pauseProducing(self) -> None:
-        if self._carrier is not None:
-            self._carrier.writable(False)
+        if self._mux_session is not None:
+            self._mux_session.writable(False)
 
     def resumeProducing(self) -> None:
-        if self._carrier is not None:
-            self._carrier.writable(True)
+        if self._mux_session is not None:
+            self._mux_session.writable(True)
 
     def stopProducing(self) -> None:
         """Do nothing, because ``connectionLost`` follows."""

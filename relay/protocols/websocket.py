@@ -50,7 +50,7 @@ log = Logger()
 
 CODE_NORMAL: Final = 1000
 GOING_AWAY: Final = 1001
-PAGE_GONE: Final = write(kinds.GOODBYE, Goodbye(kinds.IDLE, text="its page was closed"))
+PAGE_CLOSED: Final = write(kinds.GOODBYE, Goodbye(kinds.IDLE, text="its page was closed"))
 """The close message that is passed to the core when a browser closes with the code ``GOING_AWAY``.
 
 The code means that the page was closed, so the session will not be resumed.
@@ -62,12 +62,12 @@ class WebSocketPeer(Peer):
 
     __slots__ = ()
 
-    carrier = 0x10000
+    encoding_offset = 0x10000
 
-    def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
-        """Create an output object that sends each write of the protocol adapter ``machine`` as one WebSocket message.
+    def build_output(self, adapter: DialectProtocol, whole: bool) -> StreamOutput:
+        """Create an output object that sends each write of the protocol adapter ``adapter`` as one WebSocket message.
         """
-        return WebSocketOutput(machine, self.outbox, websocket.TEXT if machine.text else websocket.BINARY, whole)
+        return WebSocketOutput(adapter, self.outbox, websocket.TEXT if adapter.text else websocket.BINARY, whole)
 
     def last_frame(self, reason: int, text: str) -> bytes:
         """Return the close frame for ``reason``."""
@@ -87,10 +87,10 @@ class WebSocketPeer(Peer):
 class WebSocket(StreamProtocol):
     """An established WebSocket connection. ``opcode`` is the expected message type, TEXT or BINARY."""
 
-    __slots__ = ("_partial", "_wanted", "machine", "opcode")
+    __slots__ = ("_needed_bytes", "_partial", "machine", "opcode")
 
     peer: WebSocketPeer
-    laned = (WebSocketBinary, WebSocketJson)
+    fast_path_dialects = (WebSocketBinary, WebSocketJson)
 
     def __init__(
         self,
@@ -108,45 +108,45 @@ class WebSocket(StreamProtocol):
 
         They are buffered because the C fast path handles only whole frames.
         """
-        self._wanted = 0
+        self._needed_bytes = 0
 
     def dataReceived(self, data: bytes) -> None:
         """Decode WebSocket frames and pass their messages to the core."""
         peer = self.peer
         if peer.ended:
-            peer.forget(data)
+            peer.discard(data)
             return
         machine = self.machine
         try:
             if self._partial is not None:
-                if len(self._partial) + len(data) < self._wanted:
+                if len(self._partial) + len(data) < self._needed_bytes:
                     self._partial += data
                     return
                 data, self._partial = b"".join((self._partial, data)), None
             if self.lane is not None and (owed := machine.owed()) >= 0:
                 if owed:
-                    self.take(machine.receive(data[:owed]))
+                    self.handle_events(machine.receive(data[:owed]))
                     data = data[owed:]
                 if self.lane is None or peer.ended:
                     return
                 if machine.failed is None:
-                    most = min(self.dialect.frame_bytes_max, machine.message_bytes_max)
-                    at = extension.run(self.lane, self.connection, data, most, True)
+                    limit = min(self.dialect.frame_bytes_max, machine.message_bytes_max)
+                    at = extension.run(self.lane, self.connection, data, limit, True)
                     if at == len(data) or peer.ended:
                         return
                     data = data[at:]
-                    self._wanted = websocket.whole_size(data)
-                    if data[0] == 0x80 | self.opcode and len(data) < self._wanted <= most:
+                    self._needed_bytes = websocket.whole_size(data)
+                    if data[0] == 0x80 | self.opcode and len(data) < self._needed_bytes <= limit:
                         self._partial = bytearray(data)
                         return
             if machine.failed is None:
-                self.take(machine.receive(data))
+                self.handle_events(machine.receive(data))
             if machine.failed is not None:
                 self.fail(machine.failed)
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
             self.broken()
 
-    def take(self, events: Iterable[Event]) -> None:
+    def handle_events(self, events: Iterable[Event]) -> None:
         """Pass messages to the core, and answer ping and close frames."""
         peer = self.peer
         dialect = self.dialect
@@ -162,7 +162,7 @@ class WebSocket(StreamProtocol):
             elif opcode == websocket.CLOSE:
                 peer.answer(payload)
                 if peer.machine is None and websocket.close_of(payload)[0] == GOING_AWAY:
-                    self.receive(PAGE_GONE)
+                    self.receive(PAGE_CLOSED)
             elif opcode == websocket.PONG:
                 if self.connection is not None:
                     self.connection.heard = True
@@ -180,10 +180,10 @@ class DialectWebSocket(WebSocket):
 
     __slots__ = ()
 
-    def take(self, events: Iterable[Event]) -> None:
+    def handle_events(self, events: Iterable[Event]) -> None:
         if self.connection is not None:
             self.connection.heard = True
-        super().take(events)
+        super().handle_events(events)
 
 
 def _disabled_specs(listener: Listener) -> list[str]:
@@ -224,7 +224,7 @@ def located(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | N
     """
     client = arrival.listener_context.locality.client(arrival.host, headers, arrival.local)
     arrival.local = client.local
-    if client.address != arrival.host and not arrival.speaks_for(client.address):
+    if client.address != arrival.host and not arrival.set_proxied_host(client.address):
         return 403, f"{client.address} may not connect, or has too many connections"
     return None
 

@@ -41,7 +41,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         super().__init__()
         self.arrival = arrival
         self.listener_context = arrival.listener_context
-        self.carried: WebSocket | None = None
+        self.websocket: WebSocket | None = None
         self.row: DialectSpec | None = None
         self._compressor: SharedCompressor | None = None  # None if Autobahn compresses for this connection alone
 
@@ -69,14 +69,14 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         self.arrival.arrived()
         assert self.row is not None
         transport = self.transport
-        carry = bool(self.websocket_extensions_in_use)
-        write = self.write_frames if carry else None
+        has_extensions = bool(self.websocket_extensions_in_use)
+        write = self.write_frames if has_extensions else None
         connection = connection_of(self.arrival, transport, self.row, write)
-        if carry:
+        if has_extensions:
             deflate = self.websocket_extensions_in_use[0]
             if deflate.server_no_context_takeover or not self.factory.context_takeover:
                 self._compressor = self.factory.compressor(deflate.server_max_window_bits)
-            self.carried = connection
+            self.websocket = connection
             connection.makeConnection(transport)
             return
         data, self.data = self.data, b""
@@ -90,7 +90,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         Autobahn would reject the client, but RFC 7692 section 5 requires such offers to be declined.
         """
         offers = super()._parseExtensionsHeader(header, removeQuotes)
-        return [each for each in offers if each[0] != PerMessageDeflateOffer.EXTENSION_NAME or _can_take(each[1])]
+        return [each for each in offers if each[0] != PerMessageDeflateOffer.EXTENSION_NAME or _is_acceptable(each[1])]
 
     # --- with an extension: Autobahn's events to the WebSocket, its frames to the transport -------------------------
 
@@ -115,12 +115,12 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
 
     def event(self, opcode: int, payload: bytes) -> None:
         """Pass one event from the client to the ``WebSocket``."""
-        carried = self.carried
-        if carried is not None and not carried.peer.ended:
+        connection = self.websocket
+        if connection is not None and not connection.peer.ended:
             try:
-                carried.take(((opcode, payload),))
+                connection.handle_events(((opcode, payload),))
             except Exception:  # noqa: BLE001 - a bug must not reach the reactor
-                carried.broken()
+                connection.broken()
 
     def onMessage(self, payload: bytes, isBinary: bool) -> None:  # noqa: N803 - autobahn's name
         """Handle a message that Autobahn has decompressed and validated."""
@@ -150,10 +150,10 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
 
     def _fail_connection(self, code: int = 1001, reason: str = "") -> None:
         # Autobahn calls this for every protocol violation. By default it would drop the client without a reason.
-        carried = self.carried
-        if carried is not None:
+        connection = self.websocket
+        if connection is not None:
             too_big = code == websocket.MESSAGE_TOO_BIG
-            carried.fail(FrameTooLarge(reason) if too_big else RemoteProtocolError(reason))
+            connection.fail(FrameTooLarge(reason) if too_big else RemoteProtocolError(reason))
 
     # --- a handshake that is refused --------------------------------------------------------------------------------
 
@@ -176,15 +176,15 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
 
     def dataReceived(self, data: bytes) -> None:
         """Pass the handshake to Autobahn. If an extension was negotiated, also pass it all later data."""
-        carried = self.carried
-        if carried is not None and carried.peer.ended:
-            carried.peer.forget(data)
+        connection = self.websocket
+        if connection is not None and connection.peer.ended:
+            connection.peer.discard(data)
             return
         try:
             super().dataReceived(data)
         except Exception:  # noqa: BLE001 - input that Autobahn cannot parse is the client's fault
-            if carried is not None:
-                carried.broken()
+            if connection is not None:
+                connection.broken()
             elif self.transport is not None:
                 self.failHandshake("the request cannot be read")
 
@@ -193,9 +193,9 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         super().connectionLost(reason)
         # Autobahn's fired Deferreds refer to this object. Break the cycle so that it is freed without the GC.
         self.is_closed = self.is_open = self.transport = None
-        carried, self.carried = self.carried, None
-        if carried is not None:
-            carried.connectionLost(reason)
+        connection, self.websocket = self.websocket, None
+        if connection is not None:
+            connection.connectionLost(reason)
         else:
             self.arrival.arrived()
             self.listener_context.leave(self.arrival.host)
@@ -252,7 +252,7 @@ def _deflate(offers: Iterable[Any]) -> Any:
     return None
 
 
-def _can_take(parameters: dict[str, list[Any]]) -> bool:
+def _is_acceptable(parameters: dict[str, list[Any]]) -> bool:
     try:
         PerMessageDeflateOffer.parse(parameters)
     except Exception:  # noqa: BLE001 - Autobahn raises plain Exception

@@ -190,9 +190,9 @@ class LazyLogContext(dict[str, object]):
 
     def __getitem__(self, key: str) -> object:
         """Return the value for ``key``, computing "system" on demand."""
-        speaker = self._turn.speaker
-        if key == "system" and speaker is not None:
-            return speaker.logPrefix()
+        current_stream = self._turn.speaker
+        if key == "system" and current_stream is not None:
+            return current_stream.logPrefix()
         return super().__getitem__(key)
 
     def copy(self) -> dict[str, object]:

@@ -100,14 +100,14 @@ class NativePort:
     def _build_stream(self) -> Stream:
         # uvloop has accepted a connection and asks for its protocol.
         now = time.monotonic()
-        took, self._accepted_at = now - self._accepted_at, now
+        elapsed_s, self._accepted_at = now - self._accepted_at, now
         turn: LoopIteration = self.reactor.turn
-        if took > _LONG_TURN_S:
-            turn.loop.call_soon(self._accept_more, min(int(took * _ACCEPTS_PER_S), _ACCEPTS_PER_TURN_MAX))
+        if elapsed_s > _LONG_TURN_S:
+            turn.loop.call_soon(self._accept_more, min(int(elapsed_s * _ACCEPTS_PER_S), _ACCEPTS_PER_TURN_MAX))
         return self._stream_type(turn, UNOPENED, self)
 
-    def _accept_more(self, most: int) -> None:
-        for _ in range(most):
+    def _accept_more(self, limit: int) -> None:
+        for _ in range(limit):
             if self._server is None:
                 return
             try:

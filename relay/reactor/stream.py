@@ -152,12 +152,12 @@ class Stream(CoalescedOutput):
         self.connected = self._writable = True
         turn = self.turn
         turn.reactor.opened(self)
-        speaker, turn.speaker = turn.speaker, self
+        current_stream, turn.speaker = turn.speaker, self
         try:
             protocol.makeConnection(self)
         except BaseException:  # noqa: BLE001 - any error of the application closes its connection
             self.fail(Failure())
-        turn.speaker = speaker
+        turn.speaker = current_stream
 
     def _ready(self) -> None:
         # uvloop now has the socket, so enable output. Preserve any pause requested in the meantime.
@@ -187,7 +187,7 @@ class Stream(CoalescedOutput):
         self._held = None
         producer, self.producer = self.producer, None
         protocol, self.protocol = self.protocol, None
-        speaker, turn.speaker = turn.speaker, self
+        current_stream, turn.speaker = turn.speaker, self
         try:
             if producer is not None:
                 producer.stopProducing()
@@ -195,7 +195,7 @@ class Stream(CoalescedOutput):
                 protocol.connectionLost(self._reason or reason)
         except BaseException:  # noqa: BLE001 - logged: there is no connection left to close
             log.err(None, "while a connection was being lost")
-        turn.speaker = speaker
+        turn.speaker = current_stream
 
     def abortConnection(self) -> None:
         """Reset the connection, dropping unsent data. The reason is ``ConnectionAborted``."""
@@ -244,11 +244,11 @@ class Stream(CoalescedOutput):
         if not self.connected or self._eof or self.reading or self._reason is not None:
             return
         self.reading = True
-        held = self._held
-        if held is None:
+        buffered = self._held
+        if buffered is None:
             self.uv.resume_reading()
         else:
-            self.turn.loop.call_soon(held.release)
+            self.turn.loop.call_soon(buffered.release)
 
     @property
     def waiting(self) -> bool:
@@ -381,24 +381,24 @@ class ReadBacklog:
     input cannot be reported before the data.
     """
 
-    __slots__ = ("_at", "_coming", "_data", "_stream")
+    __slots__ = ("_at", "_data", "_scheduled", "_stream")
 
     def __init__(self, stream: Stream, data: bytes) -> None:
         self._stream = stream
         self._data = data
         self._at = READ_BYTES
-        self._coming = True  # whether the next delivery is already scheduled
+        self._scheduled = True  # whether the next delivery is already scheduled
         # Defer twice, so that the other sockets are polled first.
         loop = stream.turn.loop
         loop.call_soon(loop.call_soon, self._next)
 
     def release(self) -> None:
         """Resume delivery."""
-        if not self._coming:
+        if not self._scheduled:
             self._next()
 
     def _next(self) -> None:
-        self._coming = False
+        self._scheduled = False
         stream = self._stream
         if stream._held is not self or not stream.reading:
             return
@@ -408,7 +408,7 @@ class ReadBacklog:
             stream.uv.resume_reading()
             return
         self._at = begin + READ_BYTES
-        self._coming = True
+        self._scheduled = True
         stream.data_received(self._data[begin : self._at])
         stream.turn.loop.call_soon(self._next)
 
@@ -460,7 +460,7 @@ class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
         else:
             stream.uv.pause_reading()
             if not (self._data or self._eof):
-                self._step_aside()
+                self._detach()
 
     def release(self) -> None:
         """Reinstall the stream as uvloop's protocol, and deliver the buffered data.
@@ -470,7 +470,7 @@ class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
         stream = self._stream
         if stream._held is not self or not stream.reading:
             return
-        self._step_aside()
+        self._detach()
         stream.uv.resume_reading()
         if self._data and self._eof:
             stream._held = self  # deliver all of it now, before the EOF
@@ -481,7 +481,7 @@ class PausedProtocol(NativeProtocolProxy, asyncio.Protocol):
         if self._eof and stream.connected:
             stream.eof_received()
 
-    def _step_aside(self) -> None:
+    def _detach(self) -> None:
         self._stream._held = None
         if not self._stream.disconnected:
             self._stream.uv.set_protocol(self._stream)

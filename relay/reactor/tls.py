@@ -41,10 +41,10 @@ def start_tls(stream: Stream, context_factory: ContextFactory, is_client: bool) 
     no_factory = cast(Any, None)  # the protocol already exists
     factory = TLSMemoryBIOFactory(context_factory, is_client, no_factory, clock=IterationClock(stream.turn))
     tls = factory.protocol(factory, stream.protocol, False)
-    beneath = TlsBypass(stream, type(stream))
+    bypass = TlsBypass(stream, type(stream))
     stream.protocol = tls
     stream.__class__ = tls_class(type(stream))
-    tls.makeConnection(beneath)
+    tls.makeConnection(bypass)
     if producer is not None:
         stream.registerProducer(producer, streaming)
 
@@ -98,8 +98,8 @@ class TlsMixin:
 def tls_class(plain: type[Stream]) -> type[Stream]:
     """Return the TLS subclass of the stream class ``plain``, which has the same memory layout."""
     if plain not in _tls_classes:
-        made = type(f"{plain.__name__}OverTls", (TlsMixin, plain), {"__slots__": (), "__doc__": TlsMixin.__doc__})
-        _tls_classes[plain] = implementer(ISSLTransport)(made)
+        subclass = type(f"{plain.__name__}OverTls", (TlsMixin, plain), {"__slots__": (), "__doc__": TlsMixin.__doc__})
+        _tls_classes[plain] = implementer(ISSLTransport)(subclass)
     return _tls_classes[plain]
 
 

@@ -117,8 +117,8 @@ class UvReactor(AsyncioSelectorReactor):
         interface: str = "",
     ) -> TcpPort:
         """Listen on a TCP port for TLS connections.  Raises ``CannotListenError``."""
-        over_tls = TLSMemoryBIOFactory(contextFactory, False, factory, clock=IterationClock(self.turn))
-        listening = self.listenTCP(port, over_tls, backlog, interface)
+        tls_factory = TLSMemoryBIOFactory(contextFactory, False, factory, clock=IterationClock(self.turn))
+        listening = self.listenTCP(port, tls_factory, backlog, interface)
         listening._type = "TLS"
         return listening
 
@@ -132,8 +132,8 @@ class UvReactor(AsyncioSelectorReactor):
         bindAddress: Bind = None,
     ) -> IConnector:
         """Connect to a TCP port and start TLS. ``timeout`` applies only to establishing the TCP connection."""
-        over_tls: Any = TLSMemoryBIOFactory(contextFactory, True, factory, clock=IterationClock(self.turn))
-        return self.connectTCP(host, port, over_tls, timeout, bindAddress)
+        tls_factory: Any = TLSMemoryBIOFactory(contextFactory, True, factory, clock=IterationClock(self.turn))
+        return self.connectTCP(host, port, tls_factory, timeout, bindAddress)
 
     def listenUNIX(
         self,

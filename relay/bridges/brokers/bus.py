@@ -34,14 +34,15 @@ class BusConnection(ReconnectingService):
     ) -> None:
         super().__init__(site, f"{config.kind} bus", *RETRY_S)
         self.links = BusTransport(
-            number, self._say, site.reactor.seconds, partial(self.report, "links"), queue_bytes_max, config.silent_s,
+            number, self._publish, site.reactor.seconds, partial(self.report, "links"), queue_bytes_max,
+            config.silent_s,
             config.nodes_max,
         )  # fmt: skip
         self._module = module
         self._poll_interval_s = min(POLL_INTERVAL_S, config.silent_s / 4, config.timeout_s / 4)
         self._bus: IBus | None = None
         self._acknowledging: Any = None
-        self._poll_loop = LoopingCall(self.links.look)
+        self._poll_loop = LoopingCall(self.links.poll)
         self._poll_loop.clock = site.reactor
 
     async def serve(self) -> None:
@@ -54,24 +55,24 @@ class BusConnection(ReconnectingService):
         async with self.connected(lambda site: self._module.Bus(site, self.links.node, self._on_packet)) as bus:
             self._bus, since = bus, clock.seconds()
             try:
-                self.links.look()
+                self.links.poll()
                 while True:
                     await deferLater(clock, CHECK_S)
                     bus.check()
                     if self.links.echo_at > since:
-                        self.works()
+                        self.mark_healthy()
                     if clock.seconds() - max(since, self.links.echo_at) > timeout_s:
                         raise BrokerError(f"no answer for {timeout_s:g} s")
             finally:
                 self._bus = None
 
-    def _say(self, to: int, packet: bytes) -> None:
+    def _publish(self, to: int, packet: bytes) -> None:
         if self._bus is not None:
-            self._bus.say(to, packet)
+            self._bus.publish(to, packet)
 
     def _on_packet(self, packet: bytes) -> None:
         if self.running:
-            self.links.heard(packet)
+            self.links.packet_received(packet)
             if self._acknowledging is None:
                 self._acknowledging = self.site.reactor.callLater(ACKNOWLEDGE_S, self._acknowledge)
 

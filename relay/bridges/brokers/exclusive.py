@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.task import deferLater
 
 from relay.bridges.brokers.interfaces import IDLE_S, ConnectionParams
-from relay.bridges.brokers.source import Source, Take
+from relay.bridges.brokers.source import Deliver, Source
 from relay.config.bridges import Source as SourceConfig
 
 if TYPE_CHECKING:
@@ -46,8 +46,8 @@ class ExclusiveSource(Source):
     The broker's ``module`` must also provide ``FormerSession``.
     """
 
-    def __init__(self, config: SourceConfig, site: ConnectionParams, module: Any, take: Take, hub: Hub) -> None:
-        super().__init__(config, site, module, take)
+    def __init__(self, config: SourceConfig, site: ConnectionParams, module: Any, deliver: Deliver, hub: Hub) -> None:
+        super().__init__(config, site, module, deliver)
         self._hub = hub
         self._procedure = f"$source.{site.shared_name}"
         self._drained = False
@@ -55,9 +55,9 @@ class ExclusiveSource(Source):
     async def serve(self) -> None:
         """Stand by while another node is connected, and then take over."""
         await self._wait_for_announcements()
-        while self._is_held_elsewhere():
+        while self._is_active_on_another_node():
             await self._drain_former_session()
-            self.works()
+            self.mark_healthy()
             await self._wait_for_announcements()
         async with self.connected(lambda site: self._module.Reader(site, self.config)) as reader:
             self._announce(True)
@@ -71,7 +71,7 @@ class ExclusiveSource(Source):
         """Give another node's announcement time to arrive. The jitter keeps nodes from connecting all at once."""
         await deferLater(self.site.reactor, IDLE_S * random.uniform(0.5, 1.0))
 
-    def _is_held_elsewhere(self) -> bool:
+    def _is_active_on_another_node(self) -> bool:
         others = self._hub.remote_nodes
         return others is not None and bool(others.policy(REALM, self._procedure))
 
@@ -89,9 +89,9 @@ class ExclusiveSource(Source):
         async with self.connected(lambda site: self._module.FormerSession(site, self.config)) as session:
             left_s = DRAIN_S_MAX if session.existed else 0.0
             while left_s > 0:
-                began = clock.seconds()
+                started_at = clock.seconds()
                 records = await self.read(session)
-                left_s -= clock.seconds() - began
+                left_s -= clock.seconds() - started_at
                 if not records:
                     break
                 await self.deliver(session, records)

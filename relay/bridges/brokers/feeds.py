@@ -37,10 +37,10 @@ class OutboxFeed:
         self.outbox = outbox
         self._group: OutboxBatch | None = None
 
-    def take(self, record: BrokerRecord, at_ms: int, client: str) -> None:
+    def add(self, record: BrokerRecord, at_ms: int, client: str) -> None:
         """Store a record until the broker confirms it. It counts against ``client``'s share of the outbox's capacity.
         """
-        self.outbox.take(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms, client)
+        self.outbox.add(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms, client)
 
     def next(self) -> list[BrokerRecord]:
         """Return the next batch, dropping any entries that cannot be decoded."""
@@ -57,7 +57,7 @@ class OutboxFeed:
                 return records
         return []
 
-    def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
+    def settle(self, refusals: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
         """Record the results of a batch.
 
         If a record must be retried, the later records with the same topic and key are sent again too, even if the
@@ -65,15 +65,15 @@ class OutboxFeed:
         """
         group, self._group = self._group, None
         assert group is not None
-        fates: dict[str, list[OutboxEntry]] = {}
+        by_outcome: dict[str, list[OutboxEntry]] = {}
         waiting: set[str] = set()
-        for entry, refusal, dead in zip(group.entries, refusals, buried, strict=True):
+        for entry, refusal, dead in zip(group.entries, refusals, dead_lettered, strict=True):
             if refusal is not None and not refusal.final:
-                waiting.add(entry.lane)
-            elif refusal is not None or entry.lane not in waiting:
-                fates.setdefault("" if refusal is None else "dead" if dead else "refused", []).append(entry)
-        for why, entries in fates.items():
-            self.outbox.finished(group, entries, why)
+                waiting.add(entry.partition)
+            elif refusal is not None or entry.partition not in waiting:
+                by_outcome.setdefault("" if refusal is None else "dead" if dead else "refused", []).append(entry)
+        for outcome, entries in by_outcome.items():
+            self.outbox.finished(group, entries, outcome)
         if group.entries:
             self.outbox.failed(group, refused=True)
 
@@ -84,26 +84,26 @@ class OutboxFeed:
         """Return the in-flight batch to the outbox."""
         group, self._group = self._group, None
         if group is not None:
-            self.outbox.again(group)
+            self.outbox.requeue(group)
 
 
 class QueueFeed:
     """Feeds a sink by consuming a queue.
 
-    It consumes only while the broker is connected and this node is the queue's leader. The callback ``ring`` is called
+    It consumes only while the broker is connected and this node is the queue's leader. The callback ``wake`` is called
     whenever a message arrives.
     """
 
     def __init__(
         self, config: Sink, queues: Queues, outgoing: RecordExporter, timeout_s: float, counts: DeliveryCounts,
-        ring: Callable[[], None],
+        wake: Callable[[], None],
     ) -> None:  # fmt: skip
         self._config = config
         self._queues = queues
         self._outgoing = outgoing
         self._lease_s = timeout_s * LEASE_TIMEOUTS
         self._counts = counts
-        self._ring = ring
+        self._wake = wake
         self._consumer: LocalConsumer | None = None
         self._received: list[Delivery] = []
         self._out: list[Delivery] = []
@@ -114,12 +114,12 @@ class QueueFeed:
         if self._present() is None and self._queues.leads(config.realm, config.queue):
             self._received = []
             self._consumer = self._queues.consume(
-                config.realm, config.queue, self._take, config.batch_max, self._lease_s
+                config.realm, config.queue, self._on_delivery, config.batch_max, self._lease_s
             )
         self._out, self._received = self._received, []
         return [self._outgoing.queued(each.message, each.number, each.at_ms) for each in self._out]
 
-    def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
+    def settle(self, refusals: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
         """Report the results of a batch to the queue.
 
         A message that can never be sent is normally written to the broker's dead-letter topic. If there is no such
@@ -129,7 +129,7 @@ class QueueFeed:
         consumer = self._present()
         if consumer is None:
             return  # the next leader sends them again
-        for delivery, refusal, dead in zip(out, refusals, buried, strict=True):
+        for delivery, refusal, dead in zip(out, refusals, dead_lettered, strict=True):
             with suppress(errors.NotFound):  # it has expired, or an operator has removed it
                 if refusal is None:
                     self._counts.delivered += 1
@@ -141,7 +141,7 @@ class QueueFeed:
                     consumer.ack(delivery.number)
                 else:
                     self._counts.dropped["refused"] += 1
-                    consumer.nack(delivery.number, dead=True, reason=refusal.why)
+                    consumer.nack(delivery.number, dead=True, reason=refusal.reason)
 
     def renew(self) -> None:
         """Restart the leases of all unsettled messages."""
@@ -151,16 +151,16 @@ class QueueFeed:
     def interrupt(self) -> None:
         """Stop consuming and release all unsettled messages."""
         consumer, self._consumer = self._present(), None
-        held, self._out, self._received = [*self._out, *self._received], [], []
+        outstanding, self._out, self._received = [*self._out, *self._received], [], []
         if consumer is not None:
             consumer.queue.stop(consumer)
-            for delivery in reversed(held):
+            for delivery in reversed(outstanding):
                 with suppress(errors.NotFound):  # as above
                     consumer.release(delivery.number)
 
-    def _take(self, delivery: Delivery) -> None:
+    def _on_delivery(self, delivery: Delivery) -> None:
         self._received.append(delivery)
-        self._ring()
+        self._wake()
 
     def _present(self) -> LocalConsumer | None:
         """Return the consumer, or None if there is none or the queue's leader has changed."""

@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from relay.core.node_api import NodeApi
     from relay.core.queues.queues import Queues
 
-CAME_FROM: Final = "bridge.from"
-"""The metadata key that records a message's source bridge and topic, as formatted by ``came_from``."""
+SOURCE_KEY: Final = "bridge.from"
+"""The metadata key that records a message's source bridge and topic, as formatted by ``format_origin``."""
 
 
-def came_from(bridge: int, topic: str) -> str:
+def format_origin(bridge: int, topic: str) -> str:
     """Format the origin of a record. ``bridge`` is the bridge's index in the configuration."""
     return f"{bridge}:{topic}"
 
@@ -49,16 +49,16 @@ class RecordImporter:
         self._queue = Template(config.queue, IN_SOURCES, names.to_segment, whole)
         self._user = Template(config.user, IN_SOURCES)
 
-    def take(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object] | None:
+    def deliver(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object] | None:
         """Deliver a record. If ``keyed`` is true, duplicates are detected by the record's ID.
 
         Return a Deferred if the message has to be stored, and otherwise None. A failure is a ``RelayError``, which is
         either raised immediately or reported through the Deferred.
         """
         config = self._config
-        facts = TemplateContext({"topic": record.topic, "key": record.key}, record.headers, record.value)
+        context = TemplateContext({"topic": record.topic, "key": record.key}, record.headers, record.value)
         fields = self._fields(record)
-        message = Message(kinds.PUSH, _open(self._name.fill(facts)), record.value, self._codec(record), 0, 0, fields)
+        message = Message(kinds.PUSH, _open(self._name.fill(context)), record.value, self._codec(record), 0, 0, fields)
         key = self._key(record) if keyed else ""
         if config.channel:
             message.kind = kinds.PUBLISH
@@ -68,8 +68,8 @@ class RecordImporter:
             reached = self._node.publish(config.realm, message)
             return reached if isinstance(reached, Deferred) else None
         if config.queue:
-            return self._put(_open(self._queue.fill(facts)), message, key)
-        user = self._user.fill(facts)
+            return self._put(_open(self._queue.fill(context)), message, key)
+        user = self._user.fill(context)
         check_user(user)
         if config.inbox:
             return self._put(inbox_of(user), message, key)
@@ -94,7 +94,7 @@ class RecordImporter:
         headers = record.headers
         metadata = {name: value for name, value in headers.items() if name != ORIGIN and not name.startswith("relay.")}
         metadata |= self._config.metadata
-        metadata[CAME_FROM] = came_from(self._bridge, record.topic)
+        metadata[SOURCE_KEY] = format_origin(self._bridge, record.topic)
         fields: Fields = {}
         if "traceparent" in headers:
             fields = trace_context.fields_of(headers["traceparent"], headers.get("tracestate", ""))
@@ -113,17 +113,21 @@ class RecordImporter:
         return _short(f"{self._config.name}/{record.id}".replace("\n", " ")) if record.id else ""
 
     def _codec(self, record: BrokerRecord) -> int:
-        body, wanted = record.value, self._config.codec
-        if wanted == "json":
+        body, configured_codec = record.value, self._config.codec
+        if configured_codec == "json":
             checked(body)
             return kinds.JSON
-        if wanted == "raw" or not body:
+        if configured_codec == "raw" or not body:
             return kinds.RAW
-        said = record.headers.get(CONTENT_TYPE, "").partition(";")[0]
-        if wanted == "auto" and (said == "application/json" if said else body[0] in b"{[") and is_json(body):
+        content_type = record.headers.get(CONTENT_TYPE, "").partition(";")[0]
+        if (
+            configured_codec == "auto"
+            and (content_type == "application/json" if content_type else body[0] in b"{[")
+            and is_json(body)
+        ):
             return kinds.JSON
         codec = text_or_raw(body)
-        if wanted == "text" and codec == kinds.RAW:
+        if configured_codec == "text" and codec == kinds.RAW:
             raise errors.BadBody("the body is not valid UTF-8 text")
         return codec
 

@@ -42,7 +42,8 @@ class BrokerRecord(msgspec.Struct, array_like=True):
 
     Attributes:
         id: An ID that stays the same on redelivery, or "" if the broker provides none.
-        place: A value that the reader needs in order to acknowledge the record, such as an offset or a delivery tag.
+        ack_handle: A value that the reader needs in order to acknowledge the record, such as an offset or a delivery
+            tag.
     """
 
     topic: str
@@ -51,7 +52,7 @@ class BrokerRecord(msgspec.Struct, array_like=True):
     headers: dict[str, str] = {}
     id: str = ""
     retained: bool = False
-    place: Any = None
+    ack_handle: Any = None
 
 
 @attrs.frozen
@@ -65,7 +66,7 @@ class RecordRejection:
         maybe_stored: Whether the broker may have stored the record despite the rejection.
     """
 
-    why: str
+    reason: str
     final: bool = False
     collective: bool = False
     maybe_stored: bool = False
@@ -78,7 +79,7 @@ class ConnectionParams:
     Attributes:
         name: The name of the route (a source or a sink) or of the bus.
         node: An ID that is unique to this node and stable across restarts.
-        several: Whether other nodes run the same routes.
+        multi_node: Whether other nodes run the same routes.
         attempt: The number of earlier connection attempts.
         former: The exchanges and topics to which a source subscribed before its configuration changed.
     """
@@ -87,7 +88,7 @@ class ConnectionParams:
     broker: Broker
     name: str
     node: str
-    several: bool = False
+    multi_node: bool = False
     attempt: int = 0
     former: tuple[Binding, ...] = ()
 
@@ -154,14 +155,14 @@ class IBus(IBrokerConnection):
     to ``number`` or to ``ALL``. Packets may be lost or duplicated. The packets from one sender usually arrive in order.
     """
 
-    def say(to: int, packet: bytes) -> None:
+    def publish(to: int, packet: bytes) -> None:
         """Send a packet of up to ``bus_transport.PACKET_BYTES_MAX`` bytes. The bus must be open. This never fails."""
 
     def check() -> None:
         """Raise ``BrokerError`` if the connection is known to be lost."""
 
 
-Heard = Callable[[bytes], None]
+PacketHandler = Callable[[bytes], None]
 
 
 @attrs.frozen

@@ -24,10 +24,10 @@ from relay.bridges.brokers.interfaces import (
     BrokerError,
     BrokerRecord,
     ConnectionParams,
-    Heard,
     IBus,
     IReader,
     IWriter,
+    PacketHandler,
     RecordRejection,
 )
 from relay.bridges.brokers.reconnect import repeat
@@ -92,7 +92,7 @@ class _Client:
         found: dict[str, Any] = {
             "bootstrap.servers": ",".join(broker.servers), "client.id": self._params.own_name, "log_level": 0,
             "security.protocol": protocol, "reconnect.backoff.max.ms": 1000, "socket.nagle.disable": True,
-            "topic.metadata.propagation.max.ms": 0, "error_cb": self._failed_there,
+            "topic.metadata.propagation.max.ms": 0, "error_cb": self._failed_in_thread,
         }  # fmt: skip
         if broker.username:
             found |= {"sasl.mechanism": "PLAIN", "sasl.username": broker.username, "sasl.password": broker.password}
@@ -101,13 +101,13 @@ class _Client:
             found |= {f"ssl.{name}.location": file for name, file in files.items() if file}
         return found | own | broker.options
 
-    def _failed_there(self, error: Any) -> None:
+    def _failed_in_thread(self, error: Any) -> None:
         if error.code() != KafkaError._ALL_BROKERS_DOWN:
             self._cause = error.str()
         if error.code() in LOST:
             self._error = self._error or self._cause or error.str()
 
-    def _reach_there(self, client: Any) -> None:
+    def _connect_in_thread(self, client: Any) -> None:
         """Block until a broker responds or the connection is closed."""
         backoff = Backoff(POLL_S, self._params.broker.timeout_s)
         while not self._closed.is_set():
@@ -130,9 +130,9 @@ class _Client:
         """Close the client and stop its thread."""
         self._closed.set()
         with suppress(KafkaException):
-            await self._thread.call(self._close_there, last=True)
+            await self._thread.call(self._close_in_thread, last=True)
 
-    def _close_there(self) -> None:
+    def _close_in_thread(self) -> None:
         raise NotImplementedError
 
 
@@ -194,19 +194,19 @@ class Reader(_Client):
         """Messages that arrived while the reader was paused, from partitions that had only just been assigned to it."""
 
     async def open(self) -> None:
-        await self._call(self._open_there)
+        await self._call(self._open_in_thread)
         self._keepalive = repeat(self._params.reactor, IDLE_S, self._keep_alive)
 
     async def read(self) -> list[BrokerRecord]:
-        records = await self._call(self._read_there)
-        self._unacknowledged.add(each.place for each in records)
+        records = await self._call(self._read_in_thread)
+        self._unacknowledged.add(each.ack_handle for each in records)
         self._read_at = self._params.reactor.seconds()
         return records
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
-        ready = self._unacknowledged.finish(each.place for each in records)
+        ready = self._unacknowledged.finish(each.ack_handle for each in records)
         if ends := {(topic, partition): offset + 1 for topic, partition, offset in ready}:
-            await self._call(partial(self._commit_there, ends))
+            await self._call(partial(self._commit_in_thread, ends))
 
     async def close(self) -> None:
         if self._keepalive is not None and self._keepalive.running:
@@ -215,9 +215,9 @@ class Reader(_Client):
 
     def _keep_alive(self) -> object:
         waited_s = self._params.reactor.seconds() - self._read_at
-        return self._thread.call(self._poll_paused_there) if self._unacknowledged and waited_s >= IDLE_S else None
+        return self._thread.call(self._poll_paused_in_thread) if self._unacknowledged and waited_s >= IDLE_S else None
 
-    def _open_there(self) -> None:
+    def _open_in_thread(self) -> None:
         broker = self._params.broker
         own = {
             "group.id": self._params.shared_name, "enable.auto.commit": False, "enable.auto.offset.store": False,
@@ -228,11 +228,11 @@ class Reader(_Client):
             own |= {"session.timeout.ms": session_ms, "heartbeat.interval.ms": 1000}
         settings = self._settings(own)
         self._consumer = Consumer(settings)
-        self._reach_there(self._consumer)
-        callbacks = {"on_assign": self._pin_start_there} if settings["auto.offset.reset"] == "latest" else {}
+        self._connect_in_thread(self._consumer)
+        callbacks = {"on_assign": self._pin_start_in_thread} if settings["auto.offset.reset"] == "latest" else {}
         self._consumer.subscribe([self._config.topic], **callbacks)
 
-    def _pin_start_there(self, consumer: Any, partitions: list[Any]) -> None:
+    def _pin_start_in_thread(self, consumer: Any, partitions: list[Any]) -> None:
         """For each partition that has no committed offset, commit the offset at which it currently ends.
 
         Without a committed offset, the start position "latest" would be applied again after a restart or a rebalance.
@@ -248,7 +248,7 @@ class Reader(_Client):
         if fresh:
             consumer.commit(offsets=fresh, asynchronous=False)
 
-    def _read_there(self) -> list[BrokerRecord]:
+    def _read_in_thread(self) -> list[BrokerRecord]:
         if self._paused:
             self._consumer.resume([TopicPartition(*each) for each in self._paused])
             self._paused.clear()
@@ -256,7 +256,7 @@ class Reader(_Client):
         self.check()
         return [_record(each) for each in messages]
 
-    def _poll_paused_there(self) -> None:
+    def _poll_paused_in_thread(self) -> None:
         try:
             assigned = self._consumer.assignment()
             self._consumer.pause(assigned)
@@ -265,7 +265,7 @@ class Reader(_Client):
         except (KafkaException, BrokerError) as error:
             self._error = self._error or str(error)
 
-    def _commit_there(self, ends: dict[tuple[str, int], int]) -> None:
+    def _commit_in_thread(self, ends: dict[tuple[str, int], int]) -> None:
         """Commit offsets for the partitions that are still assigned to this reader.
 
         If a partition has been reassigned, its new owner reads the records again. They have the same IDs, so they can
@@ -273,25 +273,31 @@ class Reader(_Client):
         """
         assigned = {(each.topic, each.partition) for each in self._consumer.assignment()}
         try:
-            if offsets := [TopicPartition(*where, end) for where, end in ends.items() if where in assigned]:
+            if offsets := [
+                TopicPartition(*topic_partition, end)
+                for topic_partition, end in ends.items()
+                if topic_partition in assigned
+            ]:
                 self._consumer.commit(offsets=offsets, asynchronous=False)
         except KafkaException as error:
             if error.args[0].code() not in REBALANCED:
                 raise
 
-    def _close_there(self) -> None:
+    def _close_in_thread(self) -> None:
         if self._consumer is not None:
             self._consumer.close()
 
 
 def _record(message: Any) -> BrokerRecord:
-    topic, partition, offset = place = message.topic(), message.partition(), message.offset()
+    topic, partition, offset = ack_handle = message.topic(), message.partition(), message.offset()
     try:
         headers = {name: (value or b"").decode("utf-8", "replace") for name, value in message.headers() or ()}
     except (UnicodeDecodeError, SystemError):  # a header name is not UTF-8, and the library then returns none
         headers = {}
     key = (message.key() or b"").decode("utf-8", "backslashreplace")
-    return BrokerRecord(topic, message.value() or b"", key, headers, f"{topic}/{partition}/{offset}", place=place)
+    return BrokerRecord(
+        topic, message.value() or b"", key, headers, f"{topic}/{partition}/{offset}", ack_handle=ack_handle
+    )
 
 
 @implementer(IWriter)
@@ -310,12 +316,12 @@ class Writer(_Client):
         self._producer: Any = None
 
     async def open(self) -> None:
-        await self._call(self._open_there)
+        await self._call(self._open_in_thread)
 
     async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        return await self._call(partial(self._write_there, records))
+        return await self._call(partial(self._write_in_thread, records))
 
-    def _open_there(self) -> None:
+    def _open_in_thread(self) -> None:
         own: dict[str, Any] = {
             "acks": "all", "enable.idempotence": True, "partitioner": "murmur2_random",
             "linger.ms": 500,  # flushing ends the wait; until then, the records must stay in one batch
@@ -323,18 +329,18 @@ class Writer(_Client):
         if self._transactions:
             own["transactional.id"] = self._params.own_name
         self._producer = Producer(self._settings(own))
-        self._reach_there(self._producer)
+        self._connect_in_thread(self._producer)
         if self._transactions:
             self._producer.init_transactions(self._params.broker.timeout_s)
 
-    def _write_there(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
+    def _write_in_thread(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         producer, timeout_s = self._producer, self._params.broker.timeout_s
         producer.poll(0)
         self.check()
         if not (records and self._transactions):
-            return self._produce_there(records)
+            return self._produce_in_thread(records)
         producer.begin_transaction()
-        refusals = self._produce_there(records)
+        refusals = self._produce_in_thread(records)
         if not any(refusals):
             producer.commit_transaction(timeout_s)
             return refusals
@@ -344,21 +350,21 @@ class Writer(_Client):
             # next transaction. A new producer starts a new sequence.
             self._producer = None
             _end(producer)
-            self._open_there()
+            self._open_in_thread()
         return [each or UNSENT for each in refusals]
 
-    def _produce_there(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
+    def _produce_in_thread(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         results: list[RecordRejection | None] = []
         for part in _parts(records):
-            results += self._produce_part_there(part)
+            results += self._produce_part_in_thread(part)
             if any(each is not None and (each.collective or self._transactions) for each in results):
                 break
         return results + [UNSENT] * (len(records) - len(results))
 
-    def _produce_part_there(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
+    def _produce_part_in_thread(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
         failed: dict[int, Any] = {}
 
-        def told(at: int, error: Any, message: object) -> None:
+        def on_delivery(at: int, error: Any, message: object) -> None:
             if error is not None:
                 failed[at] = error
 
@@ -367,7 +373,7 @@ class Writer(_Client):
             headers = {name: value.encode() for name, value in each.headers.items()}
             try:
                 self._producer.produce(
-                    each.topic, each.value, each.key or None, headers=headers, on_delivery=partial(told, at)
+                    each.topic, each.value, each.key or None, headers=headers, on_delivery=partial(on_delivery, at)
                 )
             except KafkaException as error:
                 failed[at] = error.args[0]
@@ -381,7 +387,7 @@ class Writer(_Client):
             raise KafkaException(unexplained[0])
         return [_rejection(failed[at]) if at in failed else None for at in range(len(records))]
 
-    def _close_there(self) -> None:
+    def _close_in_thread(self) -> None:
         if self._producer is not None:
             _end(self._producer)
 
@@ -415,18 +421,18 @@ class Bus(_Client):
     The key of a record names its recipient.
     """
 
-    def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
+    def __init__(self, site: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
         super().__init__(site)
         self._keys = (b"%d" % number, b"%d" % ALL)
-        self._on_packet = heard
+        self._on_packet = on_packet
         self._producer: Any = None
         self._consumer: Any = None
 
     async def open(self) -> None:
-        await self._call(self._open_there)
+        await self._call(self._open_in_thread)
         self._listen()
 
-    def say(self, to: int, packet: bytes) -> None:
+    def publish(self, to: int, packet: bytes) -> None:
         try:
             self._producer.produce(self._params.shared_name, packet, b"%d" % to, 0)
         except KafkaException as error:
@@ -435,7 +441,7 @@ class Bus(_Client):
             self._error = self._error or str(error)
 
     def _listen(self) -> None:
-        def heard(packets: list[bytes]) -> None:
+        def received(packets: list[bytes]) -> None:
             if not self._closed.is_set():
                 self._listen()
                 for each in packets:
@@ -444,18 +450,19 @@ class Bus(_Client):
         def failed(failure: Any) -> None:
             self._error = self._error or failure.getErrorMessage()
 
-        self._thread.call(self._hear_there).addCallbacks(heard, failed)
+        self._thread.call(self._receive_in_thread).addCallbacks(received, failed)
 
-    def _open_there(self) -> None:
+    def _open_in_thread(self) -> None:
         topic, timeout_s = self._params.shared_name, self._params.broker.timeout_s
         # BusTransport retransmits lost packets, so one replica is enough.
         self._producer = Producer(self._settings({"acks": 1, "linger.ms": 0}))
-        self._reach_there(self._producer)
+        self._connect_in_thread(self._producer)
         if topic not in self._producer.list_topics(timeout=timeout_s).topics:
-            kept = {"retention.ms": str(BUS_RETENTION_MS), "segment.ms": str(BUS_RETENTION_MS)}
+            topic_config = {"retention.ms": str(BUS_RETENTION_MS), "segment.ms": str(BUS_RETENTION_MS)}
             try:
                 with AdminClient(self._settings({})) as admin:
-                    admin.create_topics([NewTopic(topic, 1, config=kept)], request_timeout=timeout_s)[topic].result()
+                    new_topic = NewTopic(topic, 1, config=topic_config)
+                    admin.create_topics([new_topic], request_timeout=timeout_s)[topic].result()
             except KafkaException as error:
                 if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
                     raise
@@ -466,11 +473,11 @@ class Bus(_Client):
         self._consumer = Consumer(self._settings(own))
         self._consumer.assign([TopicPartition(topic, 0, OFFSET_END)])
 
-    def _hear_there(self) -> list[bytes]:
+    def _receive_in_thread(self) -> list[bytes]:
         self._producer.poll(0)
         return [each.value() or b"" for each in _batch(self._consumer, 1000) if each.key() in self._keys]
 
-    def _close_there(self) -> None:
+    def _close_in_thread(self) -> None:
         if self._producer is not None:
             self._producer.flush(IDLE_S)  # deliver the BYE packet
             _end(self._producer)

@@ -60,27 +60,31 @@ _SHARED_PREFIX: Final = re.compile(r"^\$(share/[^/]+|queue)/")
 
 
 class _Client(Client):
-    """A paho client whose callbacks run in the reactor thread. ``tell`` is the reactor's ``callFromThread``."""
+    """A paho client whose callbacks run in the reactor thread. ``callback`` is the reactor's ``callFromThread``."""
 
     def __init__(
-        self, name: str, tell: Callable[..., None], connected: Callable[..., None], answered: Callable[..., None],
-        ended: Callable[..., None], came: Callable[..., None],
+        self, name: str, callback: Callable[..., None], connected: Callable[..., None], answered: Callable[..., None],
+        ended: Callable[..., None], on_message: Callable[..., None],
     ) -> None:  # fmt: skip
         super().__init__(
             CallbackAPIVersion.VERSION2, name, protocol=MQTTv5, reconnect_on_failure=False, manual_ack=True
         )
-        self.on_connect = lambda _, __, flags, code, said: tell(connected, code, said, flags.session_present)
-        self.on_disconnect = lambda _, __, flags, code, said: tell(ended, f"connection lost ({code})", code.value)
-        self.on_publish = lambda _, __, number, code, said: tell(answered, number, code)
-        self.on_subscribe = lambda _, __, number, codes, said: tell(answered, number, codes[0])
-        self.on_unsubscribe = lambda _, __, number, codes, said: tell(answered, number, codes[0])
-        self.on_message = lambda _, __, message: tell(came, message)
+        self.on_connect = lambda _, __, flags, code, properties: callback(
+            connected, code, properties, flags.session_present
+        )
+        self.on_disconnect = lambda _, __, flags, code, properties: callback(
+            ended, f"connection lost ({code})", code.value
+        )
+        self.on_publish = lambda _, __, number, code, properties: callback(answered, number, code)
+        self.on_subscribe = lambda _, __, number, codes, properties: callback(answered, number, codes[0])
+        self.on_unsubscribe = lambda _, __, number, codes, properties: callback(answered, number, codes[0])
+        self.on_message = lambda _, __, message: callback(on_message, message)
 
 
 class _Connection:
     """One connection to an MQTT broker.
 
-    The callback ``came`` receives each incoming message.
+    The callback ``on_message`` receives each incoming message.
 
     Attributes:
         answers: Maps packet IDs to the reason codes that the broker returned.
@@ -89,8 +93,8 @@ class _Connection:
     """
 
     def __init__(
-        self, site: ConnectionParams, name: str, lost: Callable[[str], None] = lambda why: None,
-        came: Callable[..., None] = lambda message: None,
+        self, site: ConnectionParams, name: str, lost: Callable[[str], None] = lambda reason: None,
+        on_message: Callable[..., None] = lambda message: None,
     ) -> None:  # fmt: skip
         self.error = ""
         self.reason = 0
@@ -102,7 +106,7 @@ class _Connection:
         self._closed = False
         self._thread = WorkerThread(site.reactor, f"mqtt {site.name}")
         self._waiting: tuple[Callable[[], bool], Deferred[None]] | None = None
-        self.client = _Client(name, site.reactor.callFromThread, self._connected, self._answered, self._end, came)
+        self.client = _Client(name, site.reactor.callFromThread, self._connected, self._answered, self._end, on_message)
 
     async def open(self, session: Any) -> None:
         """Connect to the broker.
@@ -114,18 +118,18 @@ class _Connection:
             client.username_pw_set(broker.username, str(broker.password))
         client.connect_timeout = broker.timeout_s
         try:
-            await self._thread.call(partial(self._connect_there, session, session is None))
+            await self._thread.call(partial(self._connect_in_thread, session, session is None))
         except (OSError, ValueError) as error:
             raise BrokerError(str(error)) from None
         await self.until(lambda: self.welcome is not None)
         # paho reads this limit when sending, but its setter works only before connecting.
         client._max_inflight_messages = getattr(self.welcome, "ReceiveMaximum", 0xFFFF)
 
-    async def until(self, so: Callable[[], bool]) -> None:
-        """Wait until the function ``so`` returns True. It is called again after each response from the broker."""
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Wait until ``condition`` returns True. It is called again after each response from the broker."""
         self.check()
-        if not so():
-            self._waiting = so, (waiting := Deferred[None]())
+        if not condition():
+            self._waiting = condition, (waiting := Deferred[None]())
             await waiting
             self.check()
 
@@ -145,9 +149,9 @@ class _Connection:
         self._end("closed")
         if not self._closed:
             self._closed = True
-            await self._thread.call(partial(self._close_there, properties), last=True)
+            await self._thread.call(partial(self._close_in_thread, properties), last=True)
 
-    def _connect_there(self, session: Any, clean: bool) -> None:
+    def _connect_in_thread(self, session: Any, clean: bool) -> None:
         broker = self._params.broker
         if broker.tls is not None:
             context = ssl.create_default_context(cafile=broker.tls.ca or None)
@@ -157,28 +161,28 @@ class _Connection:
         self.client.connect(*self._params.server, round(broker.timeout_s), clean_start=clean, properties=session)
         self.client.loop_start()
 
-    def _close_there(self, properties: Any) -> None:
+    def _close_in_thread(self, properties: Any) -> None:
         self.client.disconnect(properties=properties)
         self.client.loop_stop()
 
-    def _connected(self, code: Any, said: Any, resumed: bool) -> None:
+    def _connected(self, code: Any, properties: Any, resumed: bool) -> None:
         if code.is_failure:
             self._end(f"the broker refused the connection: {code}")
         else:
-            self.welcome, self.resumed = said, resumed
-            self._look()
+            self.welcome, self.resumed = properties, resumed
+            self._check_waiting()
 
     def _answered(self, number: int, code: Any) -> None:
         self.answers[number] = code
-        self._look()
+        self._check_waiting()
 
-    def _end(self, why: str, reason: int = 0) -> None:
+    def _end(self, cause: str, reason: int = 0) -> None:
         if not self.error:
-            self.error, self.reason = why, reason
-            self._lost(why)
-            self._look()
+            self.error, self.reason = cause, reason
+            self._lost(cause)
+            self._check_waiting()
 
-    def _look(self) -> None:
+    def _check_waiting(self) -> None:
         if self._waiting is not None and (self.error or self._waiting[0]()):
             (_, waiting), self._waiting = self._waiting, None
             waiting.callback(None)
@@ -197,16 +201,16 @@ class Reader:
     def __init__(self, site: ConnectionParams, config: Source) -> None:
         self._params = site
         self._config = config
-        self._wanted = MQTTMatcher()
-        self._wanted[_SHARED_PREFIX.sub("", config.topic)] = True
+        self._matcher = MQTTMatcher()
+        self._matcher[_SHARED_PREFIX.sub("", config.topic)] = True
         self._has_skipped = False
         self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
         self._unacknowledged: OrderedAcks[int] = OrderedAcks()
-        name = site.shared_name if site.several else site.own_name
-        self._line = _Connection(site, name, self._arrivals.lost, self._on_message)
+        name = site.shared_name if site.multi_node else site.own_name
+        self._connection = _Connection(site, name, self._arrivals.lost, self._on_message)
 
     async def open(self) -> None:
-        line, topic = self._line, self._config.topic
+        line, topic = self._connection, self._config.topic
         await self._connect()
         options = SubscribeOptions(1, retainAsPublished=True, retainHandling=SubscribeOptions.RETAIN_SEND_IF_NEW_SUB)
         try:
@@ -215,46 +219,46 @@ class Reader:
             raise BrokerError(f"{topic}: {error}") from None
         if code.is_failure:
             raise BrokerError(f"the broker refused the subscription to {topic}: {code}")
-        await self._unsubscribe(keep=topic)
+        await self._unsubscribe(current_topic=topic)
 
     async def read(self) -> list[BrokerRecord]:
         clock = self._params.reactor
         until = clock.seconds() + IDLE_S
         while True:
             records = await self._arrivals.read()
-            self._unacknowledged.add(each.place for each in records if each.place)
-            wanted: list[BrokerRecord] = []
+            self._unacknowledged.add(each.ack_handle for each in records if each.ack_handle)
+            matching: list[BrokerRecord] = []
             skipped: list[BrokerRecord] = []
             for each in records:
-                (wanted if any(self._wanted.iter_match(each.topic)) else skipped).append(each)
+                (matching if any(self._matcher.iter_match(each.topic)) else skipped).append(each)
             if skipped:
                 await self._skip(skipped)
-            if wanted or not skipped or clock.seconds() >= until:
-                return wanted
+            if matching or not skipped or clock.seconds() >= until:
+                return matching
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
-        self._line.check()
-        for number in self._unacknowledged.finish(each.place for each in records):
-            self._line.client.ack(number, 1)
+        self._connection.check()
+        for number in self._unacknowledged.finish(each.ack_handle for each in records):
+            self._connection.client.ack(number, 1)
 
     async def close(self) -> None:
-        await self._line.close()
+        await self._connection.close()
 
     async def _connect(self) -> None:
         session = Properties(PacketTypes.CONNECT)
         session.SessionExpiryInterval = SESSION_S
         session.ReceiveMaximum = 2 * self._config.batch_max
-        await self._line.open(session)
+        await self._connection.open(session)
 
-    async def _unsubscribe(self, keep: str = "") -> None:
-        """Remove every subscription that this source may have made in the session, except ``keep``."""
-        site, line = self._params, self._line
+    async def _unsubscribe(self, current_topic: str = "") -> None:
+        """Remove every subscription that this source may have made in the session, except ``current_topic``."""
+        site, line = self._params, self._connection
         topics = [self._config.topic, *(topic for _, topic in site.former if topic)]
-        if not site.several:  # earlier versions of relay shared a subscription between the nodes' own sessions
+        if not site.multi_node:  # earlier versions of relay shared a subscription between the nodes' own sessions
             topics += [f"$share/{site.shared_name}/{each}" for each in topics]
         for topic in topics if line.resumed else ():
             # Most no longer exist, so the result does not matter. An invalid one would end the connection.
-            if topic != keep and not _MISPLACED_WILDCARD.search(topic):
+            if topic != current_topic and not _MISPLACED_WILDCARD.search(topic):
                 await line.request(partial(line.client.unsubscribe, topic))
 
     async def _skip(self, records: Sequence[BrokerRecord]) -> None:
@@ -270,8 +274,8 @@ class Reader:
         headers = dict(getattr(message.properties, "UserProperty", ()))
         if hasattr(message.properties, "ContentType"):
             headers[CONTENT_TYPE] = message.properties.ContentType
-        id_, place = headers.get(ID, ""), message.mid if message.qos else 0
-        self._arrivals.add(BrokerRecord(message.topic, message.payload, "", headers, id_, message.retain, place))
+        id_, ack_handle = headers.get(ID, ""), message.mid if message.qos else 0
+        self._arrivals.add(BrokerRecord(message.topic, message.payload, "", headers, id_, message.retain, ack_handle))
 
 
 class FormerSession(Reader):
@@ -281,13 +285,13 @@ class FormerSession(Reader):
     """
 
     def __init__(self, site: ConnectionParams, config: Source) -> None:
-        super().__init__(attrs.evolve(site, several=False), config)
+        super().__init__(attrs.evolve(site, multi_node=False), config)
         self._disconnect = Properties(PacketTypes.DISCONNECT)
 
     @property
     def existed(self) -> bool:
         """Whether the broker had such a session."""
-        return self._line.resumed
+        return self._connection.resumed
 
     def delete_on_close(self) -> None:
         """Make the broker delete the session when this connection closes."""
@@ -298,7 +302,7 @@ class FormerSession(Reader):
         await self._unsubscribe()
 
     async def close(self) -> None:
-        await self._line.close(self._disconnect)
+        await self._connection.close(self._disconnect)
 
 
 @implementer(IWriter)
@@ -309,13 +313,13 @@ class Writer:
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
         self._params = site
-        self._line = _Connection(site, f"{site.own_name}-out")
+        self._connection = _Connection(site, f"{site.own_name}-out")
 
     async def open(self) -> None:
-        await self._line.open(None)
+        await self._connection.open(None)
 
     async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        line = self._line
+        line = self._connection
         line.check()
         sent = [self._send(each) for each in records]
         count = sum(isinstance(each, int) for each in sent)
@@ -327,30 +331,30 @@ class Writer:
             rejection = RecordRejection(line.error, line.reason in PERMANENT_ERRORS, collective=True, maybe_stored=True)
             sent = [rejection if isinstance(each, int) and each not in line.answers else each for each in sent]
             await line.close()
-            self._line = _Connection(self._params, f"{self._params.own_name}-out")
+            self._connection = _Connection(self._params, f"{self._params.own_name}-out")
             await self.open()
         return [_outcome(line.answers.pop(each)) if isinstance(each, int) else each for each in sent]
 
     async def close(self) -> None:
-        await self._line.close()
+        await self._connection.close()
 
     def _send(self, record: BrokerRecord) -> int | RecordRejection:
         """Publish a record and return its packet ID, or a rejection."""
-        welcome, headers = self._line.welcome, dict(record.headers)
+        welcome, headers = self._connection.welcome, dict(record.headers)
         properties = Properties(PacketTypes.PUBLISH)
         if CONTENT_TYPE in headers:
             properties.ContentType = headers.pop(CONTENT_TYPE)
         properties.UserProperty = list(headers.items())
-        most = getattr(welcome, "MaximumPacketSize", PACKET_BYTES_MAX)
+        limit = getattr(welcome, "MaximumPacketSize", PACKET_BYTES_MAX)
         try:
             size = len(record.topic.encode()) + len(properties.pack()) + len(record.value) + FRAMING_BYTES
         except (ValueError, struct.error):
             return RecordRejection("a header is longer than 65,535 bytes", final=True)
-        if size > most:
-            return RecordRejection(f"it is larger than the broker's limit of {most} bytes", final=True)
+        if size > limit:
+            return RecordRejection(f"it is larger than the broker's limit of {limit} bytes", final=True)
         retain = record.retained and bool(getattr(welcome, "RetainAvailable", True))
         try:
-            return self._line.client.publish(record.topic, record.value, 1, retain, properties).mid
+            return self._connection.client.publish(record.topic, record.value, 1, retain, properties).mid
         except ValueError as error:
             return RecordRejection(str(error), final=True)
 

@@ -16,10 +16,10 @@ from relay.bridges.brokers.interfaces import (
     BrokerError,
     BrokerRecord,
     ConnectionParams,
-    Heard,
     IBus,
     IReader,
     IWriter,
+    PacketHandler,
     RecordRejection,
 )
 from relay.bridges.brokers.nats_protocol import NatsMessage, NatsProtocol, head_of
@@ -51,12 +51,12 @@ class _Answer(msgspec.Struct):
     config: dict[str, Any] = {}
 
 
-def _answer(came: NatsMessage, nobody: str) -> _Answer:
-    """Parse a JetStream response. ``nobody`` is the error description to use if there are no responders."""
-    if came.status:
-        return _Answer(_ApiError(0, nobody if came.status.startswith("503") else came.status))
+def _answer(message: NatsMessage, no_responders_text: str) -> _Answer:
+    """Parse a JetStream response. ``no_responders_text`` is the error description to use if there are no responders."""
+    if message.status:
+        return _Answer(_ApiError(0, no_responders_text if message.status.startswith("503") else message.status))
     try:
-        return msgspec.json.decode(came.body, type=_Answer)
+        return msgspec.json.decode(message.body, type=_Answer)
     except ValueError:
         return _Answer(_ApiError(0, "the response did not come from JetStream"))
 
@@ -76,9 +76,9 @@ class Reader:
         self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
         self._nats = NatsProtocol(site, self._arrivals.lost)
         self._next = ""
-        self._wanted = 0
+        self._pull_remaining = 0
         """The number of messages that the outstanding pull request may still deliver."""
-        self._asked_at = 0.0
+        self._pulled_at = 0.0
         self._pull = {"batch": config.batch_max, "expires": int(IDLE_S * NS / 2)}
         self._unacknowledged: set[str] = set()
         """The reply subjects of the JetStream messages that this reader holds."""
@@ -103,21 +103,24 @@ class Reader:
         self._nats.subscribe(self._nats.inbox, self._pulled)
 
     async def read(self) -> list[BrokerRecord]:
-        if self._next and not self._wanted:
-            self._wanted, self._asked_at = self._pull["batch"], self._params.reactor.seconds()
+        if self._next and not self._pull_remaining:
+            self._pull_remaining, self._pulled_at = self._pull["batch"], self._params.reactor.seconds()
             self._nats.publish(self._next, msgspec.json.encode(self._pull), reply=self._nats.inbox)
         records = await self._arrivals.read()
         if not records:
             await self._nats.flush()
-            if self._wanted and self._params.reactor.seconds() - self._asked_at > self._params.broker.timeout_s:
+            if (
+                self._pull_remaining
+                and self._params.reactor.seconds() - self._pulled_at > self._params.broker.timeout_s
+            ):
                 raise BrokerError("JetStream did not answer the consumer's pull request")
         return records
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
         if self._next:
             for each in records:
-                self._unacknowledged.discard(each.place)
-                self._nats.publish(each.place, b"")
+                self._unacknowledged.discard(each.ack_handle)
+                self._nats.publish(each.ack_handle, b"")
             await self._nats.flush()
 
     async def close(self) -> None:
@@ -149,30 +152,32 @@ class Reader:
         for reply in self._unacknowledged:
             self._nats.publish(reply, b"+WPI")
 
-    async def _api(self, what: str, request: dict[str, Any] | None, tolerated: int | None = None) -> _Answer:
+    async def _api(self, operation: str, request: dict[str, Any] | None, tolerated: int | None = None) -> _Answer:
         body = b"" if request is None else msgspec.json.encode(request)
-        answer = _answer(await self._nats.ask(f"$JS.API.{what}", body), "JetStream is off")
+        answer = _answer(await self._nats.request(f"$JS.API.{operation}", body), "JetStream is off")
         if answer.error is not None and answer.error.err_code != tolerated:
-            raise BrokerError(f"{what}: {answer.error.description}")
+            raise BrokerError(f"{operation}: {answer.error.description}")
         return answer
 
-    def _on_message(self, came: NatsMessage, id_: str = "") -> None:
-        key = came.headers.pop(KEY, "")
-        self._arrivals.add(BrokerRecord(came.subject, came.body, key, came.headers, id_, place=came.reply))
+    def _on_message(self, message: NatsMessage, id_: str = "") -> None:
+        key = message.headers.pop(KEY, "")
+        self._arrivals.add(
+            BrokerRecord(message.subject, message.body, key, message.headers, id_, ack_handle=message.reply)
+        )
 
-    def _pulled(self, came: NatsMessage) -> None:
-        if came.reply.startswith("$JS.ACK."):
+    def _pulled(self, message: NatsMessage) -> None:
+        if message.reply.startswith("$JS.ACK."):
             # $JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.consumer's.time.pending[.token]
-            words = came.reply.split(".")
+            words = message.reply.split(".")
             stream, _, _, sequence = words[2:6] if len(words) == 9 else words[4:8]
-            self._wanted = max(0, self._wanted - 1)
-            self._unacknowledged.add(came.reply)
-            self._on_message(came, f"{stream}/{sequence}")
-        elif came.status.startswith(EMPTY):
-            self._wanted = 0
+            self._pull_remaining = max(0, self._pull_remaining - 1)
+            self._unacknowledged.add(message.reply)
+            self._on_message(message, f"{stream}/{sequence}")
+        elif message.status.startswith(EMPTY):
+            self._pull_remaining = 0
             self._arrivals.wake()
         else:
-            self._arrivals.lost(f"JetStream returned status {came.status}")
+            self._arrivals.lost(f"JetStream returned status {message.status}")
 
 
 @implementer(IWriter)
@@ -222,7 +227,7 @@ class Writer:
                 f"it is larger than the server's max_payload, {self._nats.info.max_payload}", final=True
             )
         if self._jetstream:
-            return self._nats.ask(record.topic, record.value, head)
+            return self._nats.request(record.topic, record.value, head)
         self._nats.publish(record.topic, record.value, head)
         return None
 
@@ -232,16 +237,16 @@ class Writer:
         A request gets no response at all if its subject has ordinary subscribers but no JetStream stream stores it. One
         missing response must therefore not cause the other records to fail.
         """
-        over: Deferred[None] = Deferred()
+        done: Deferred[None] = Deferred()
 
         def finish() -> None:
-            if not over.called:
-                over.callback(None)
+            if not done.called:
+                done.callback(None)
 
         timer = self._params.reactor.callLater(self._params.broker.timeout_s / 2, finish)
         DeferredList(requests).addCallback(lambda _: finish())
         try:
-            await over
+            await done
         finally:
             if timer.active():
                 timer.cancel()
@@ -267,19 +272,19 @@ class Writer:
 class Bus:
     """Carries packets between relay nodes over core NATS. Node NUMBER listens on the subject ``GROUP-bus.NUMBER``."""
 
-    def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
+    def __init__(self, site: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
         self._name = site.shared_name
         self._number = number
-        self._on_packet = heard
+        self._on_packet = on_packet
         self._nats = NatsProtocol(site)
 
     async def open(self) -> None:
         await self._nats.open()
         for each in (self._number, ALL):
-            self._nats.subscribe(f"{self._name}.{each}", lambda came: self._on_packet(came.body))
+            self._nats.subscribe(f"{self._name}.{each}", lambda message: self._on_packet(message.body))
         await self._nats.flush()
 
-    def say(self, to: int, packet: bytes) -> None:
+    def publish(self, to: int, packet: bytes) -> None:
         self._nats.publish(f"{self._name}.{to}", packet)
 
     def check(self) -> None:

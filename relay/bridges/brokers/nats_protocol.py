@@ -64,7 +64,7 @@ class NatsProtocol(Protocol):
     which the server did not allow this client to publish.
     """
 
-    def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda why: None) -> None:
+    def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda reason: None) -> None:
         self.info = ServerInfo()
         self.error = ""
         self.denied: set[str] = set()
@@ -74,12 +74,12 @@ class NatsProtocol(Protocol):
         self._lost = lost
         self._pieces: list[bytes] = []
         self._missing = 0
-        self._greeted = False
+        self._info_received = False
         self._pongs: deque[Deferred[None]] = deque()
         self._handlers: list[Callable[[NatsMessage], None]] = []
-        self._asked: dict[str, Deferred[NatsMessage]] = {}
+        self._pending: dict[str, Deferred[NatsMessage]] = {}
         self._count = 0
-        self._line: Any = None
+        self._stream: Any = None
 
     async def open(self) -> None:
         """Connect and log in. Raises ``BrokerError``."""
@@ -93,8 +93,8 @@ class NatsProtocol(Protocol):
 
     def close(self) -> None:
         """Flush pending writes and close the connection."""
-        if self._line is not None and not self.error:
-            self._line.loseConnection()
+        if self._stream is not None and not self.error:
+            self._stream.loseConnection()
             self._params.reactor.callLater(0.1, self._abort)  # in case the server has stopped reading
         self._end("closed")
 
@@ -103,13 +103,13 @@ class NatsProtocol(Protocol):
         if self.error:
             raise BrokerError(self.error)
 
-    def subscribe(self, subject: str, take: Callable[[NatsMessage], None], group: str = "") -> None:
-        """Subscribe to ``subject``, and call ``take`` with each message.
+    def subscribe(self, subject: str, handler: Callable[[NatsMessage], None], group: str = "") -> None:
+        """Subscribe to ``subject``, and call ``handler`` with each message.
 
         If a queue ``group`` is given, each message is delivered to only one member of that group.
         """
-        self._line.write(f"SUB {subject} {group} {len(self._handlers)}\r\n".encode())
-        self._handlers.append(take)
+        self._stream.write(f"SUB {subject} {group} {len(self._handlers)}\r\n".encode())
+        self._handlers.append(handler)
 
     def publish(self, subject: str, body: bytes, head: bytes = b"", reply: str = "") -> None:
         """Publish a message. ``head`` holds headers encoded by ``head_of``."""
@@ -118,15 +118,15 @@ class NatsProtocol(Protocol):
         else:
             line = f"PUB {subject} {reply} {len(body)}\r\n"
         if not self.error:
-            self._line.write(b"".join((line.encode(), head, body, b"\r\n")))
+            self._stream.write(b"".join((line.encode(), head, body, b"\r\n")))
 
-    def ask(self, subject: str, body: bytes, head: bytes = b"") -> Deferred[NatsMessage]:
+    def request(self, subject: str, body: bytes, head: bytes = b"") -> Deferred[NatsMessage]:
         """Send a request and wait for one response."""
         if self.error:
             return fail(BrokerError(self.error))
         self._count += 1
         reply = f"{self.inbox}.{self._count}"
-        answer = self._asked[reply] = Deferred(lambda _: self._asked.pop(reply, None))  # type: ignore[arg-type]  # None
+        answer = self._pending[reply] = Deferred(lambda _: self._pending.pop(reply, None))  # type: ignore[arg-type]  # None
         self.publish(subject, body, head, reply)
         return answer
 
@@ -135,14 +135,14 @@ class NatsProtocol(Protocol):
         if self.error:
             return fail(BrokerError(self.error))
         self._pongs.append(pong := Deferred[None]())
-        self._line.write(b"PING\r\n")
+        self._stream.write(b"PING\r\n")
         return pong
 
     # --- IProtocol
 
     def connectionMade(self) -> None:
-        self._line = self.transport
-        self._line.setTcpNoDelay(True)
+        self._stream = self.transport
+        self._stream.setTcpNoDelay(True)
 
     def dataReceived(self, data: bytes) -> None:
         self._pieces.append(data)
@@ -194,11 +194,11 @@ class NatsProtocol(Protocol):
 
     def _command(self, line: str) -> None:
         if line == "PING":
-            self._line.write(b"PONG\r\n")
+            self._stream.write(b"PONG\r\n")
         elif line == "PONG":
             self._pongs.popleft().callback(None)
-        elif line.startswith("INFO ") and not self._greeted:
-            self._greeted = True
+        elif line.startswith("INFO ") and not self._info_received:
+            self._info_received = True
             self.info = msgspec.json.decode(line[5:], type=ServerInfo)
             self._log_in()
         elif line.startswith("-ERR"):
@@ -214,8 +214,8 @@ class NatsProtocol(Protocol):
             if tls is None and self.info.tls_required:
                 raise BrokerError("the server requires TLS: add the section `tls`")
             if tls is not None and not tls.first:
-                self._line.startTLS(tls_options(self._params))
-            self._line.write(b"CONNECT %b\r\nPING\r\n" % msgspec.json.encode(self._connect_fields()))
+                self._stream.startTLS(tls_options(self._params))
+            self._stream.write(b"CONNECT %b\r\nPING\r\n" % msgspec.json.encode(self._connect_fields()))
         except BrokerError as error:
             self._give_up(str(error))
 
@@ -233,30 +233,30 @@ class NatsProtocol(Protocol):
             hello["auth_token"] = str(broker.password)
         return hello
 
-    def _answered(self, came: NatsMessage) -> None:
-        answer = self._asked.pop(came.subject, None)
+    def _answered(self, message: NatsMessage) -> None:
+        answer = self._pending.pop(message.subject, None)
         if answer is not None:
-            answer.callback(came)
+            answer.callback(message)
 
-    def _give_up(self, why: str) -> None:
-        self._end(why)
+    def _give_up(self, reason: str) -> None:
+        self._end(reason)
         self._abort()
 
     def _abort(self) -> None:
         if self.connected:  # Twisted cannot abort a closed TLS transport
-            self._line.abortConnection()
+            self._stream.abortConnection()
 
-    def _end(self, why: str) -> None:
+    def _end(self, reason: str) -> None:
         if self.error:
             return
-        self.error = why
-        waiting: list[Deferred[Any]] = [*self._pongs, *self._asked.values()]
+        self.error = reason
+        waiting: list[Deferred[Any]] = [*self._pongs, *self._pending.values()]
         self._pongs.clear()
-        self._asked.clear()
-        self._lost(why)
+        self._pending.clear()
+        self._lost(reason)
         for each in waiting:
             if not each.called:
-                each.errback(BrokerError(why))
+                each.errback(BrokerError(reason))
 
 
 def head_of(headers: Mapping[str, str]) -> bytes:

@@ -22,10 +22,10 @@ from relay.bridges.brokers.interfaces import (
     BrokerError,
     BrokerRecord,
     ConnectionParams,
-    Heard,
     IBus,
     IReader,
     IWriter,
+    PacketHandler,
     RecordRejection,
 )
 from relay.bridges.brokers.reconnect import ReceiveBuffer, log
@@ -81,7 +81,7 @@ class _Connection(Protocol):
         blocked: The reason why the broker is blocking publishers, such as low memory, or "".
     """
 
-    def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda why: None) -> None:
+    def __init__(self, site: ConnectionParams, lost: Callable[[str], None] = lambda reason: None) -> None:
         self.channel: Any = None
         self.error = ""
         self.blocked = ""
@@ -114,14 +114,14 @@ class _Connection(Protocol):
             lambda callback: self._connection.channel(None, callback).add_on_close_callback(self._channel_closed)
         )
 
-    async def attempt(self, tolerated: int, request: Callable[..., object], *given: object, **more: object) -> bool:
+    async def attempt(self, tolerated: int, request: Callable[..., object], *result: object, **more: object) -> bool:
         """Make a request like ``wait``, and return whether it succeeded.
 
         If the broker denies it with the error code ``tolerated``, reopen the channel and return False instead of
         raising.
         """
         try:
-            await self.wait(request, *given, **more)
+            await self.wait(request, *result, **more)
         except _Denied as denied:
             if denied.code != tolerated:
                 raise
@@ -129,11 +129,11 @@ class _Connection(Protocol):
             return False
         return True
 
-    async def wait(self, request: Callable[..., object], *given: object, **more: object) -> Any:
+    async def wait(self, request: Callable[..., object], *result: object, **more: object) -> Any:
         """Call a pika method that takes a ``callback``, and return its result."""
         self.check()
         self._waiting = waiting = Deferred[Any]()
-        request(*given, callback=self.answered, **more)
+        request(*result, callback=self.answered, **more)
         return await waiting
 
     def answered(self, answer: object) -> None:
@@ -157,24 +157,24 @@ class _Connection(Protocol):
 
         The check is needed because Twisted cannot abort a closed TLS transport.
         """
-        line: Any = self.transport
-        if line is not None:
-            line.abortConnection()
+        transport: Any = self.transport
+        if transport is not None:
+            transport.abortConnection()
 
     def _blocked(self, connection: object, frame: Any) -> None:
         blocked = isinstance(frame.method, pika.spec.Connection.Blocked)
         self.blocked = _text(frame.method.reason or "resource alarm") if blocked else ""
 
-    def _channel_closed(self, channel: object, why: Any) -> None:
-        denied = isinstance(why, ChannelClosedByBroker) and why.reply_code in DENIALS
+    def _channel_closed(self, channel: object, reason: Any) -> None:
+        denied = isinstance(reason, ChannelClosedByBroker) and reason.reply_code in DENIALS
         if denied and self._waiting is not None:
-            self.answered(Failure(_Denied(why.reply_code, _text(why.reply_text))))
+            self.answered(Failure(_Denied(reason.reply_code, _text(reason.reply_text))))
         else:
-            self._ended(channel, why)
+            self._ended(channel, reason)
 
-    def _ended(self, what: object, why: object) -> None:
+    def _ended(self, connection: object, reason: object) -> None:
         if not self.error:
-            text = str(getattr(why, "reply_text", "") or why) or repr(why)
+            text = str(getattr(reason, "reply_text", "") or reason) or repr(reason)
             self.error = text.partition(" (host=")[0]  # pika reports its default host, not the one in use
             self.blocked = ""
             self._lost(self.error)
@@ -183,9 +183,9 @@ class _Connection(Protocol):
     # --- IProtocol
 
     def connectionMade(self) -> None:
-        line: Any = self.transport
-        line.setTcpNoDelay(True)
-        self._connection.connection_made(line)
+        transport: Any = self.transport
+        transport.setTcpNoDelay(True)
+        self._connection.connection_made(transport)
 
     def dataReceived(self, data: bytes) -> None:
         self._connection.data_received(data)
@@ -210,17 +210,17 @@ class Reader:
         self._config = config
         self._unacknowledged = 0
         self._arrivals = ReceiveBuffer(site.reactor, config.batch_max)
-        self._line = _Connection(site, self._arrivals.lost)
+        self._connection = _Connection(site, self._arrivals.lost)
 
     async def open(self) -> None:
-        config, line = self._config, self._line
-        await line.open()
+        config, transport = self._config, self._connection
+        await transport.open()
         if config.exchange:
             await self._bind()
-        channel, queue = line.channel, self._name if config.exchange else config.topic
-        await line.wait(channel.basic_qos, prefetch_count=2 * config.batch_max)
+        channel, queue = transport.channel, self._name if config.exchange else config.topic
+        await transport.wait(channel.basic_qos, prefetch_count=2 * config.batch_max)
         channel.add_on_cancel_callback(lambda frame: self._arrivals.lost(f"the queue {queue} is gone"))
-        await line.wait(channel.basic_consume, queue, self._on_message)
+        await transport.wait(channel.basic_consume, queue, self._on_message)
 
     async def read(self) -> list[BrokerRecord]:
         records = await self._arrivals.read()
@@ -228,25 +228,27 @@ class Reader:
         return records
 
     async def done(self, records: Sequence[BrokerRecord]) -> None:
-        self._line.check()
+        self._connection.check()
         self._unacknowledged -= len(records)
         if self._unacknowledged:
             for each in records:
-                self._line.channel.basic_ack(each.place)
+                self._connection.channel.basic_ack(each.ack_handle)
         else:
-            self._line.channel.basic_ack(max(each.place for each in records), multiple=True)
+            self._connection.channel.basic_ack(max(each.ack_handle for each in records), multiple=True)
 
     async def close(self) -> None:
-        self._line.close()
+        self._connection.close()
 
     async def _bind(self) -> None:
-        config, line, queue = self._config, self._line, self._name
-        if not await line.attempt(NOT_FOUND, line.channel.queue_declare, queue, passive=True):
+        config, transport, queue = self._config, self._connection, self._name
+        if not await transport.attempt(NOT_FOUND, transport.channel.queue_declare, queue, passive=True):
             arguments = QUEUE_ARGUMENTS[config.queue_type]
-            await line.wait(line.channel.queue_declare, queue, durable=True, arguments=arguments)
-        await line.wait(line.channel.queue_bind, queue, config.exchange, config.topic)
+            await transport.wait(transport.channel.queue_declare, queue, durable=True, arguments=arguments)
+        await transport.wait(transport.channel.queue_bind, queue, config.exchange, config.topic)
         for exchange, topic in self._former:
-            if exchange and not await line.attempt(ACCESS_REFUSED, line.channel.queue_unbind, queue, exchange, topic):
+            if exchange and not await transport.attempt(
+                ACCESS_REFUSED, transport.channel.queue_unbind, queue, exchange, topic
+            ):
                 log.warn(
                     "rabbitmq source {name}: the user may not unbind {topic} of {exchange}; remove that binding of "
                     "the queue {queue} if it still exists",
@@ -259,7 +261,9 @@ class Reader:
         if properties.content_type:
             headers[CONTENT_TYPE] = _text(properties.content_type)
         topic, id_ = _text(method.routing_key) or self._config.topic, _text(properties.message_id or "")
-        self._arrivals.add(BrokerRecord(topic, body, headers.pop(KEY, ""), headers, id_, place=method.delivery_tag))
+        self._arrivals.add(
+            BrokerRecord(topic, body, headers.pop(KEY, ""), headers, id_, ack_handle=method.delivery_tag)
+        )
 
 
 def _text(value: str | bytes | int) -> str:
@@ -280,7 +284,7 @@ class Writer:
 
     def __init__(self, site: ConnectionParams, config: Route) -> None:
         self._config = config
-        self._line = _Connection(site)
+        self._connection = _Connection(site)
         self._count = 0
         self._open: set[int] = set()
         """Delivery tags awaiting confirmation."""
@@ -291,38 +295,38 @@ class Writer:
     @property
     def blocked(self) -> str:
         """The reason why the broker is blocking publishers, such as low memory, or ""."""
-        return self._line.blocked
+        return self._connection.blocked
 
     async def open(self) -> None:
-        await self._line.open()
+        await self._connection.open()
         await self._enable_confirms()
 
     async def write(self, records: Sequence[BrokerRecord]) -> list[RecordRejection | None]:
-        line = self._line
-        line.check()
+        transport = self._connection
+        transport.check()
         self._rejected.clear()
         self._returned.clear()
         sent = [self._send(each) for each in records]
         try:
             if self._open:
-                await line.wait(lambda callback: None)
+                await transport.wait(lambda callback: None)
         except _Denied as denied:
             too_large = denied.code == PRECONDITION_FAILED and "message size" in str(denied)
             rejection = RecordRejection(str(denied), final=too_large, collective=True, maybe_stored=True)
             sent = [rejection if each in self._open else each for each in sent]
-            await line.open_channel()
+            await transport.open_channel()
             await self._enable_confirms()
         return [self._outcome(record, each) for record, each in zip(records, sent, strict=True)]
 
     async def close(self) -> None:
-        self._line.close()
+        self._connection.close()
 
     async def _enable_confirms(self) -> None:
-        channel = self._line.channel
+        channel = self._connection.channel
         self._count = 0
         self._open.clear()
         channel.add_on_return_callback(lambda _, method, *rest: self._returned.add(method.routing_key))
-        await self._line.wait(channel.confirm_delivery, self._confirmed)
+        await self._connection.wait(channel.confirm_delivery, self._confirmed)
 
     def _send(self, record: BrokerRecord) -> int | RecordRejection:
         """Publish a record and return its delivery tag, or a rejection."""
@@ -335,10 +339,12 @@ class Writer:
         properties = pika.BasicProperties(
             kind, headers=headers, delivery_mode=PERSISTENT, message_id=record.id.encode()[:SHORT_BYTES_MAX] or None
         )
-        if sum(map(len, properties.encode())) + FRAME_OVERHEAD_BYTES > self._line.frame_bytes_max:
-            return RecordRejection(f"its headers exceed the broker's frame_max, {self._line.frame_bytes_max}", True)
+        if sum(map(len, properties.encode())) + FRAME_OVERHEAD_BYTES > self._connection.frame_bytes_max:
+            return RecordRejection(
+                f"its headers exceed the broker's frame_max, {self._connection.frame_bytes_max}", True
+            )
         needed = not exchange or (isinstance(config, Sink) and bool(config.queue))
-        self._line.channel.basic_publish(exchange, record.topic, record.value, properties, mandatory=needed)
+        self._connection.channel.basic_publish(exchange, record.topic, record.value, properties, mandatory=needed)
         self._count += 1
         self._open.add(self._count)
         return self._count
@@ -350,7 +356,7 @@ class Writer:
         if isinstance(frame.method, pika.spec.Basic.Nack):
             self._rejected |= numbers
         if not self._open:
-            self._line.answered(None)
+            self._connection.answered(None)
 
     def _outcome(self, record: BrokerRecord, sent: int | RecordRejection) -> RecordRejection | None:
         if isinstance(sent, RecordRejection):
@@ -367,29 +373,29 @@ class Bus:
     Each node's connection has an exclusive queue.
     """
 
-    def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
+    def __init__(self, site: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
         self._name = site.shared_name
         self._number = number
-        self._on_packet = heard
-        self._line = _Connection(site)
+        self._on_packet = on_packet
+        self._connection = _Connection(site)
 
     async def open(self) -> None:
-        line = self._line
-        await line.open()
-        channel = line.channel
-        await line.wait(channel.exchange_declare, self._name, "direct", durable=True)
+        transport = self._connection
+        await transport.open()
+        channel = transport.channel
+        await transport.wait(channel.exchange_declare, self._name, "direct", durable=True)
         queue = f"{self._name}-{os.urandom(9).hex()}"
-        await line.wait(channel.queue_declare, queue, exclusive=True, arguments=BUS_QUEUE)
+        await transport.wait(channel.queue_declare, queue, exclusive=True, arguments=BUS_QUEUE)
         for each in (self._number, ALL):
-            await line.wait(channel.queue_bind, queue, self._name, str(each))
-        await line.wait(channel.basic_consume, queue, lambda *came: self._on_packet(came[-1]), auto_ack=True)
+            await transport.wait(channel.queue_bind, queue, self._name, str(each))
+        await transport.wait(channel.basic_consume, queue, lambda *message: self._on_packet(message[-1]), auto_ack=True)
 
-    def say(self, to: int, packet: bytes) -> None:
-        if not self._line.error and self._line.channel.is_open:
-            self._line.channel.basic_publish(self._name, str(to), packet)
+    def publish(self, to: int, packet: bytes) -> None:
+        if not self._connection.error and self._connection.channel.is_open:
+            self._connection.channel.basic_publish(self._name, str(to), packet)
 
     def check(self) -> None:
-        self._line.check()
+        self._connection.check()
 
     async def close(self) -> None:
-        self._line.close()
+        self._connection.close()

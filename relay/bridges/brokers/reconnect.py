@@ -62,17 +62,17 @@ class ReconnectingService(Service):
         raise NotImplementedError
 
     @asynccontextmanager
-    async def connected(self, make: Callable[[ConnectionParams], Any]) -> AsyncIterator[Any]:
-        """Open the connection created by ``make`` for the duration of an ``async with`` block."""
-        connection = make(self.site)
+    async def connected(self, factory: Callable[[ConnectionParams], Any]) -> AsyncIterator[Any]:
+        """Open the connection created by ``factory`` for the duration of an ``async with`` block."""
+        connection = factory(self.site)
         try:
-            await self.in_time(connection.open())
+            await self.with_timeout(connection.open())
             yield connection
         finally:
             with suppress(BrokerError):
-                await self.in_time(connection.close(), CLOSE_S)
+                await self.with_timeout(connection.close(), CLOSE_S)
 
-    def in_time(self, answer: Awaitable[T], limit_s: float = 0.0) -> Deferred[T]:
+    def with_timeout(self, answer: Awaitable[T], limit_s: float = 0.0) -> Deferred[T]:
         """Await ``answer``, failing with ``BrokerError`` after ``limit_s`` (default: the broker's ``timeout_s``)."""
         limit_s = limit_s or self.site.broker.timeout_s
 
@@ -125,7 +125,7 @@ class ReconnectingService(Service):
             if deadline.active():
                 deadline.cancel()
 
-    def works(self) -> None:
+    def mark_healthy(self) -> None:
         """Mark the connection as healthy and reset the backoff."""
         if self.error:
             log.info("{label}: connected again", label=self.label)
@@ -135,9 +135,9 @@ class ReconnectingService(Service):
         """Wait for the backoff delay after ``failures`` consecutive failures."""
         return deferLater(self.site.reactor, equal_jitter(backoff_s(*self._retry_s, failures - 1), random.random()))
 
-    def report(self, about: str, text: str) -> None:
-        """Log a warning, rate-limited separately for each value of ``about``."""
-        others = self._log_throttle.due(about)
+    def report(self, key: str, text: str) -> None:
+        """Log a warning, rate-limited separately for each value of ``key``."""
+        others = self._log_throttle.due(key)
         if others is not None:
             log.warn("{label}: {text}{others}", label=self.label, text=text, others=and_others(others))
 
@@ -198,26 +198,26 @@ class Wakeup:
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
         self._call: Any = None
-        self._rung = False
+        self._is_set = False
 
-    def ring(self) -> None:
+    def set(self) -> None:
         """Signal that there is work to do."""
-        if not self._rung:
-            self._rung = True
+        if not self._is_set:
+            self._is_set = True
             if self._call is not None and self._call.active():
                 self._call.reset(0)
 
     def clear(self) -> None:
         """Reset the signal, before processing the pending work."""
-        self._rung = False
+        self._is_set = False
 
     def wait(self) -> Deferred[None]:
         """Return a Deferred that fires when there is work to do, or after ``IDLE_S`` at the latest.
 
-        There is work to do if ``ring`` has been called since the last ``clear``.
+        There is work to do if ``set`` has been called since the last ``clear``.
         """
         waiting: Deferred[None] = Deferred(lambda _: call.cancel())
-        call = self._call = self._clock.callLater(0 if self._rung else IDLE_S, waiting.callback, None)
+        call = self._call = self._clock.callLater(0 if self._is_set else IDLE_S, waiting.callback, None)
         return waiting
 
 
@@ -243,16 +243,16 @@ class ReceiveBuffer:
             self.lost(f"more than {len(self._records)} messages are waiting (batch_max); some were dropped")
         elif not self.error:
             self._records.append(record)
-            self._wakeup.ring()
+            self._wakeup.set()
 
-    def lost(self, why: str) -> None:
+    def lost(self, reason: str) -> None:
         """Mark the connection as lost. Only the first reason is kept."""
-        self.error = self.error or why
-        self._wakeup.ring()
+        self.error = self.error or reason
+        self._wakeup.set()
 
     def wake(self) -> None:
         """Make ``read`` return, even if there are no records."""
-        self._wakeup.ring()
+        self._wakeup.set()
 
     def check(self) -> None:
         """Raise ``BrokerError`` if the connection is lost."""

@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.bridges.brokers.endpoints import endpoint_of
-from relay.bridges.brokers.interfaces import ALL, BrokerError, ConnectionParams, Heard, IBus
+from relay.bridges.brokers.interfaces import ALL, BrokerError, ConnectionParams, IBus, PacketHandler
 from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials
 
 
@@ -25,8 +25,8 @@ class _FirstFailure(OutageLog):
         self.error = ""
         self.ready: Deferred[None] = Deferred()
 
-    def failed(self, connection: RedisConnection, why: str) -> None:
-        self.error = self.error or why
+    def failed(self, connection: RedisConnection, reason: str) -> None:
+        self.error = self.error or reason
         self.proceed()
 
     def proceed(self) -> None:
@@ -38,10 +38,10 @@ class _FirstFailure(OutageLog):
 class Bus:
     """A bus that uses one Redis connection to publish and another to subscribe."""
 
-    def __init__(self, site: ConnectionParams, number: int, heard: Heard) -> None:
+    def __init__(self, site: ConnectionParams, number: int, on_packet: PacketHandler) -> None:
         self._params = site
         self._number = number
-        self._on_packet = heard
+        self._on_packet = on_packet
         self._once = _FirstFailure()
         self._connections: list[RedisConnection] = []
 
@@ -50,8 +50,8 @@ class Bus:
         await self._once.ready
         self.check()
 
-    def say(self, to: int, packet: bytes) -> None:
-        self._connections[0].ask("PUBLISH", f"{self._params.shared_name}:{to}", packet).addErrback(self._failed)
+    def publish(self, to: int, packet: bytes) -> None:
+        self._connections[0].execute("PUBLISH", f"{self._params.shared_name}:{to}", packet).addErrback(self._failed)
 
     def check(self) -> None:
         if self._once.error:

@@ -15,7 +15,7 @@ from relay.bridges.brokers.reconnect import ReconnectingService, Wakeup
 from relay.config.bridges import Sink as SinkConfig
 from relay.core.metrics import DeliveryCounts
 
-WHY_CHARS_MAX: Final = 500
+REASON_CHARS_MAX: Final = 500
 TOPIC_CHARS_MAX: Final = 1000
 UNSENDABLE: Final = "relay-error"
 """The header that explains why a record is a dead letter.
@@ -36,11 +36,11 @@ class Feed(Protocol):
     def next(self) -> list[BrokerRecord]:
         """Return the next batch, which may be empty."""
 
-    def settle(self, refusals: Sequence[RecordRejection | None], buried: Sequence[bool]) -> None:
+    def settle(self, refusals: Sequence[RecordRejection | None], dead_lettered: Sequence[bool]) -> None:
         """Record the results of a batch.
 
         Both arguments have one item per record. ``refusals`` holds the record's rejection, or None if it was written.
-        ``buried`` is True if the record was written to the dead-letter topic.
+        ``dead_lettered`` is True if the record was written to the dead-letter topic.
         """
 
     def renew(self) -> None:
@@ -55,18 +55,24 @@ class Sink(ReconnectingService):
 
     Args:
         module: The broker's module, which provides ``Writer``.
-        bell: Signalled when ``feed`` may have new records.
+        wakeup: Signalled when ``feed`` may have new records.
         counts: Delivery counters, shared with the feed.
     """
 
     def __init__(
-        self, config: SinkConfig, site: ConnectionParams, module: Any, feed: Feed, bell: Wakeup, counts: DeliveryCounts
+        self,
+        config: SinkConfig,
+        site: ConnectionParams,
+        module: Any,
+        feed: Feed,
+        wakeup: Wakeup,
+        counts: DeliveryCounts,
     ) -> None:
         super().__init__(site, f"{site.broker.kind} sink {config.name}", config.retry_s_min, config.retry_s_max)
         self.config = config
         self.counts = counts
         self._module = module
-        self._wakeup = bell
+        self._wakeup = wakeup
         self._feed = feed
 
     async def serve(self) -> None:
@@ -80,7 +86,7 @@ class Sink(ReconnectingService):
                     refusals = await self._write(writer, records)
                     if records:
                         self._feed.settle(refusals, await self._dead_letter(writer, records, refusals))
-                    self.works()
+                    self.mark_healthy()
                     if not records:
                         await self._wakeup.wait()
             finally:
@@ -93,8 +99,8 @@ class Sink(ReconnectingService):
         ]
         for record, refusal in zip(records, refusals, strict=True):
             if refusal is not None:
-                fate = "cannot be sent" if refusal.final else "waits"
-                self.report(fate, f"a message for {record.topic or 'no topic'!r} {fate}: {refusal.why}")
+                outcome = "cannot be sent" if refusal.final else "waits"
+                self.report(outcome, f"a message for {record.topic or 'no topic'!r} {outcome}: {refusal.reason}")
         self.counts.failed += any(refusals)
         return refusals
 
@@ -102,23 +108,23 @@ class Sink(ReconnectingService):
         self, writer: IWriter, records: Sequence[BrokerRecord], refusals: list[RecordRejection | None]
     ) -> list[bool]:
         """Write unsendable records to the dead-letter topic. If that fails temporarily, they are retried later."""
-        buried = [False] * len(records)
+        dead_lettered = [False] * len(records)
         topic, group = self.config.dead_topic, self.site.broker.group
-        dead = {at: each.why for at, each in enumerate(refusals) if each is not None and each.final}
+        dead = {at: each.reason for at, each in enumerate(refusals) if each is not None and each.final}
         if topic and dead:
-            letters = [dead_letter(topic, records[at], why, group) for at, why in dead.items()]
+            letters = [dead_letter(topic, records[at], reason, group) for at, reason in dead.items()]
             for at, refusal in zip(dead, await self.write(writer, letters, self._feed.renew), strict=True):
-                buried[at] = refusal is None
+                dead_lettered[at] = refusal is None
                 if refusal is not None:
-                    self.report("dead", f"dead_topic {topic}: {refusal.why}")
+                    self.report("dead", f"dead_topic {topic}: {refusal.reason}")
                     refusals[at] = refusals[at] if refusal.final else refusal
-        return buried
+        return dead_lettered
 
 
-def dead_letter(topic: str, record: BrokerRecord, why: str, group: str) -> BrokerRecord:
+def dead_letter(topic: str, record: BrokerRecord, reason: str, group: str) -> BrokerRecord:
     """Copy ``record`` for the dead-letter ``topic``, adding headers with its original topic and the reason."""
     more = {
-        UNSENDABLE: ascii(why[:WHY_CHARS_MAX])[1:-1], "relay-topic": ascii(record.topic[:TOPIC_CHARS_MAX])[1:-1],
+        UNSENDABLE: ascii(reason[:REASON_CHARS_MAX])[1:-1], "relay-topic": ascii(record.topic[:TOPIC_CHARS_MAX])[1:-1],
         ORIGIN: group,
     }  # fmt: skip
     return BrokerRecord(topic, record.value, record.key, plain_headers(record.headers) | more, record.id)

@@ -39,7 +39,7 @@ A broker redelivers a batch if its acknowledgement was lost. Idempotency keys ca
 channels without history do not support them.
 """
 
-Take = Callable[[BrokerRecord, bool], Deferred[object] | None]
+Deliver = Callable[[BrokerRecord, bool], Deferred[object] | None]
 
 
 class Source(ReconnectingService):
@@ -47,16 +47,16 @@ class Source(ReconnectingService):
 
     Args:
         module: The broker's module, which provides ``Reader``.
-        take: Delivers one record; see ``RecordImporter.take``.
+        deliver: Delivers one record; see ``RecordImporter.deliver``.
     """
 
     def __init__(
-        self, config: SourceConfig, site: ConnectionParams, module: Any, take: Take
+        self, config: SourceConfig, site: ConnectionParams, module: Any, deliver: Deliver
     ) -> None:
         super().__init__(site, f"{site.broker.kind} source {config.name}", config.retry_s_min, config.retry_s_max)
         self.config = config
         self._module = module
-        self._take = take
+        self._deliver = deliver
         self._recent: dict[tuple[str, int], None] = {}
 
     async def serve(self) -> None:
@@ -68,11 +68,11 @@ class Source(ReconnectingService):
         self.up = True
         while True:
             await self.deliver(reader, await self.read(reader))
-            self.works()
+            self.mark_healthy()
 
     def read(self, reader: IReader) -> Deferred[list[BrokerRecord]]:
         """Read the next batch, which is empty if the broker has nothing."""
-        return self.in_time(reader.read(), self.site.broker.timeout_s + 2 * IDLE_S)
+        return self.with_timeout(reader.read(), self.site.broker.timeout_s + 2 * IDLE_S)
 
     async def deliver(self, reader: IReader, records: list[BrokerRecord]) -> None:
         """Deliver the records, retrying until each is stored or dead-lettered.
@@ -85,12 +85,12 @@ class Source(ReconnectingService):
         async def acknowledge(waiting: Sequence[BrokerRecord]) -> None:
             nonlocal lost, unacknowledged
             self.counts.waiting = len(waiting)
-            kept = {id(each) for each in waiting}
-            finished = [each for each in unacknowledged if id(each) not in kept]
+            waiting_ids = {id(each) for each in waiting}
+            finished = [each for each in unacknowledged if id(each) not in waiting_ids]
             unacknowledged = list(waiting)
             if finished and lost is None:
                 try:
-                    await self.in_time(reader.done(finished))
+                    await self.with_timeout(reader.done(finished))
                 except BrokerError as error:
                     lost, self.up = error, False
 
@@ -112,8 +112,8 @@ class Source(ReconnectingService):
 
     def _is_new(self, record: BrokerRecord) -> bool:
         # A wildcard may match the dead-letter topic, whose records would fail and be written there again, forever.
-        wants_own = self.config.own and record.topic != self.config.dead_topic
-        if not wants_own and record.headers.get(ORIGIN) == self.site.broker.group:
+        accepts_own = self.config.own and record.topic != self.config.dead_topic
+        if not accepts_own and record.headers.get(ORIGIN) == self.site.broker.group:
             return False
         return not record.id or _mark(record) not in self._recent
 
@@ -123,9 +123,9 @@ class Source(ReconnectingService):
         Records that can never be stored are appended to ``dead``.
         """
         outcomes = await DeferredList([self._one(each) for each in records], consumeErrors=True)
-        again = []
-        for record, (taken, failure) in zip(records, outcomes, strict=True):
-            if taken:
+        to_retry = []
+        for record, (succeeded, failure) in zip(records, outcomes, strict=True):
+            if succeeded:
                 self.counts.delivered += 1
                 self._remember(record)
                 continue
@@ -135,17 +135,17 @@ class Source(ReconnectingService):
                 failure.raiseException()
             if error.temporary or error.outcome == "unknown":
                 self.report("waits", f"will retry a message from {record.topic!r}: {error}")
-                again.append(record)
+                to_retry.append(record)
             else:
                 topic = self.config.dead_topic
-                fate = f"goes to {topic}" if topic else "is dropped (there is no dead_topic)"
-                self.report("dead", f"{record.id or 'a message'} from {record.topic!r} {fate}: {error}")
+                outcome = f"goes to {topic}" if topic else "is dropped (there is no dead_topic)"
+                self.report("dead", f"{record.id or 'a message'} from {record.topic!r} {outcome}: {error}")
                 dead.append((record, str(error)))
-        return again
+        return to_retry
 
     def _one(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object]:
         try:
-            stored = self._take(record, keyed) or succeed(None)
+            stored = self._deliver(record, keyed) or succeed(None)
         except errors.RelayError as error:
             stored = fail(error)
         except Exception as error:  # noqa: BLE001 - it would recur on every redelivery, and stop the source for good
@@ -186,19 +186,19 @@ class Source(ReconnectingService):
                 if not self.running:  # a cancelled connection attempt ends up here
                     raise
                 rejections = [RecordRejection(str(error))] * len(dead)
-        again = []
-        for (record, why), rejection in zip(dead, rejections, strict=True):
+        to_retry = []
+        for (record, reason), rejection in zip(dead, rejections, strict=True):
             if rejection is None or rejection.final:
                 self.counts.dropped["dead" if rejection is None else "refused"] += 1
                 if topic and rejection is not None:
-                    fate = f"is dropped, because dead_topic {topic} rejected it: {rejection.why}"
-                    self.report("dropped", f"{record.id or 'a message'} from {record.topic!r} {fate}")
+                    outcome = f"is dropped, because dead_topic {topic} rejected it: {rejection.reason}"
+                    self.report("dropped", f"{record.id or 'a message'} from {record.topic!r} {outcome}")
                 self._remember(record)
             else:
-                self.report("dead_topic", f"waiting for dead_topic {topic}: {rejection.why}")
-                again.append((record, why))
-        self.counts.failed += bool(again)
-        return again
+                self.report("dead_topic", f"waiting for dead_topic {topic}: {rejection.reason}")
+                to_retry.append((record, reason))
+        self.counts.failed += bool(to_retry)
+        return to_retry
 
 
 def _mark(record: BrokerRecord) -> tuple[str, int]:

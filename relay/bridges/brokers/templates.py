@@ -18,7 +18,7 @@ from relay.errors import BadBody, BadName
 IN_SOURCES: Final = ("topic", "key")
 IN_SINKS: Final = ("name", "user")
 WHOLE: Final = ("topic", "name")
-_PLACE: Final = re.compile(r"\{([^{}]*)\}")
+_PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 
 
 class TemplateContext:
@@ -32,12 +32,12 @@ class TemplateContext:
         self._body = body
         self._parsed: Any = None
 
-    def get(self, place: str) -> str:
+    def get(self, placeholder: str) -> str:
         """Return the value of a placeholder. Raises ``BadBody`` if the message has no such value."""
-        kind, _, rest = place.partition(".")
+        kind, _, rest = placeholder.partition(".")
         found = self._json(rest) if kind == "json" else self._headers.get(rest) if rest else self._words.get(kind)
         if not found:
-            raise BadBody(f"the message has no {{{place}}}")
+            raise BadBody(f"the message has no {{{placeholder}}}")
         return found
 
     def _json(self, path: str) -> str | None:
@@ -65,23 +65,23 @@ class Template:
         self, text: str, words: Collection[str], part: Callable[[str], str] = str, whole: Callable[[str], str] = str
     ) -> None:
         self.text = text
-        pieces = _PLACE.split(text)
+        pieces = _PLACEHOLDER.split(text)
         if any("{" in each or "}" in each for each in pieces[::2]):
             raise BadName(f"unmatched brace in {text!r}")
-        for place in pieces[1::2]:
-            if place not in words and not re.fullmatch(r"(header|json)\..+", place):
+        for placeholder in pieces[1::2]:
+            if placeholder not in words and not re.fullmatch(r"(header|json)\..+", placeholder):
                 known = ", ".join(f"{{{each}}}" for each in (*words, "header.NAME", "json.FIELD"))
-                raise BadName(f"{{{place}}} is not one of {known}")
+                raise BadName(f"{{{placeholder}}} is not one of {known}")
         self._first = pieces[0]
         self._rest = [
-            (place, whole if place in WHOLE else part, after)
-            for place, after in zip(pieces[1::2], pieces[2::2], strict=True)
+            (placeholder, whole if placeholder in WHOLE else part, after)
+            for placeholder, after in zip(pieces[1::2], pieces[2::2], strict=True)
         ]
 
-    def fill(self, facts: TemplateContext) -> str:
+    def fill(self, context: TemplateContext) -> str:
         """Substitute a message's values. Raises ``BadBody`` if one is missing."""
-        return self._first + "".join([fit(facts.get(place)) + after for place, fit, after in self._rest])
+        return self._first + "".join([fit(context.get(placeholder)) + after for placeholder, fit, after in self._rest])
 
     def example(self) -> str:
         """Return the template with each placeholder replaced by "x"."""
-        return _PLACE.sub("x", self.text)
+        return _PLACEHOLDER.sub("x", self.text)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
-from relay.bridges.brokers.from_broker import CAME_FROM, came_from
+from relay.bridges.brokers.from_broker import SOURCE_KEY, format_origin
 from relay.bridges.brokers.interfaces import CONTENT_TYPE, ID, KINDS, ORIGIN, BrokerRecord
 from relay.bridges.brokers.sink import UNSENDABLE, plain_headers
 from relay.bridges.brokers.templates import IN_SINKS, Template, TemplateContext
@@ -57,8 +57,8 @@ class RecordExporter:
             return None
         record = self._record(event, event.name, event.name, self._new_id())
         # Ignore this metadata from clients, which could use it to keep their messages out of the broker.
-        came = None if event.sender is not None else event.get(kinds.METADATA, {}).get(CAME_FROM)
-        return None if came == came_from(self._number, record.topic) else record
+        origin = None if event.sender is not None else event.get(kinds.METADATA, {}).get(SOURCE_KEY)
+        return None if origin == format_origin(self._number, record.topic) else record
 
     def queued(self, message: Message, number: int, at_ms: int) -> BrokerRecord:
         """Convert a message from the sink's queue. Its ``number`` and enqueue time ``at_ms`` form the record ID."""
@@ -66,15 +66,15 @@ class RecordExporter:
         id_ = f"{config.name}-{at_ms:x}-{number:x}"
         return self._record(message, config.queue, message.get(kinds.ORDERING_KEY, ""), id_)
 
-    def occurred(self, occurrence: LifecycleEvent) -> BrokerRecord | None:
+    def occurred(self, event: LifecycleEvent) -> BrokerRecord | None:
         """Convert a lifecycle event to the JSON that webhooks receive, or return None if this sink skips it."""
-        topic = self._config.events.get(occurrence.event)
-        if topic is None or occurrence.realm != self._config.realm:
+        topic = self._config.events.get(event.event)
+        if topic is None or event.realm != self._config.realm:
             return None
         id_ = self._new_id()
-        value = f'{{"id":"{id_}",'.encode() + msgspec.json.encode(occurrence)[1:]
+        value = f'{{"id":"{id_}",'.encode() + msgspec.json.encode(event)[1:]
         headers = {ID: id_, ORIGIN: self._group, CONTENT_TYPE: TYPES[kinds.JSON]}
-        return BrokerRecord(topic, value, occurrence.channel or occurrence.user or occurrence.session, headers, id_)
+        return BrokerRecord(topic, value, event.channel or event.user or event.session, headers, id_)
 
     def _new_id(self) -> str:
         self._count += 1
@@ -86,7 +86,7 @@ class RecordExporter:
         user = message.get(kinds.FROM_USER, "") if message.sender is None else message.sender.user
         headers = {
             each: value for each, value in metadata.items()
-            if each != CAME_FROM and not each.lower().startswith(("relay-", "relay."))
+            if each != SOURCE_KEY and not each.lower().startswith(("relay-", "relay."))
         }  # fmt: skip
         headers |= {ID: id_, ORIGIN: self._group, "relay-name": message.name}
         more = {
@@ -97,14 +97,14 @@ class RecordExporter:
         try:
             if message.get(kinds.FILTERS) is not None:
                 record.value = self._hub.plain(message).body
-            facts = TemplateContext({"name": name, "user": user}, metadata, record.value)
+            context = TemplateContext({"name": name, "user": user}, metadata, record.value)
             for header, template in self._headers.items():
                 try:
-                    record.headers[header] = template.fill(facts)
+                    record.headers[header] = template.fill(context)
                 except errors.BadBody:
                     record.headers.pop(header, None)  # metadata of the same name must not take its place
-            record.key = (self._key.fill(facts) or key)[:KEY_CHARS_MAX]
-            record.topic = self._checked(self._topic.fill(facts))
+            record.key = (self._key.fill(context) or key)[:KEY_CHARS_MAX]
+            record.topic = self._checked(self._topic.fill(context))
         except errors.RelayError as error:
             record.headers[UNSENDABLE] = str(error)
         return record

@@ -5,7 +5,7 @@
     tracer ─▶ span ended ─▶ the SDK's bounded queue ─▶ its thread ─▶ Exporter ─▶ POST url
 
 The reactor only enqueues spans. After a failed export, tracing pauses for a while and no new spans are created (see
-``resting``). While the collector is down, the only cost is therefore an occasional log message.
+``paused``). While the collector is down, the only cost is therefore an occasional log message.
 """
 
 from __future__ import annotations
@@ -45,29 +45,29 @@ class Exporter(SpanExporter):
     """Wraps the SDK's OTLP exporter to count results and pause after failures.
 
     Attributes:
-        begun: The number of spans that were taken from the queue for export.
-        taken: The number of spans that the collector accepted.
+        dequeued: The number of spans that were taken from the queue for export.
+        accepted: The number of spans that the collector accepted.
         lost: The number of spans whose export failed.
     """
 
     def __init__(self, config: Tracing) -> None:
         self._exporter = OTLPSpanExporter(endpoint=config.url, timeout=config.timeout_s)
         self._pause_s = config.pause_s
-        self.rests_until = 0.0
-        self.begun = 0
-        self.taken = 0
+        self.paused_until = 0.0
+        self.dequeued = 0
+        self.accepted = 0
         self.lost = 0
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         """Export a batch. This runs in the SDK's thread."""
-        self.begun += len(spans)
+        self.dequeued += len(spans)
         result = self._exporter.export(spans)
         if result is SpanExportResult.SUCCESS:
-            self.taken += len(spans)
-            self.rests_until = 0.0
+            self.accepted += len(spans)
+            self.paused_until = 0.0
         else:
             self.lost += len(spans)
-            self.rests_until = time.monotonic() + self._pause_s
+            self.paused_until = time.monotonic() + self._pause_s
         return result
 
     def shutdown(self) -> None:
@@ -87,7 +87,7 @@ class BoundedSpanProcessor(BatchSpanProcessor):
             exporter, max_queue_size=spans_max, schedule_delay_millis=DELAY_MS,
             max_export_batch_size=min(BATCH_MAX, spans_max),
         )  # fmt: skip
-        self._taker = exporter
+        self._counting_exporter = exporter
         self._spans_max = spans_max
         self._full = full
         self._ended = 0
@@ -95,7 +95,7 @@ class BoundedSpanProcessor(BatchSpanProcessor):
 
     def on_end(self, span: ReadableSpan) -> None:
         """Queue a finished span, or drop it if the queue is full. This runs in the reactor thread."""
-        if self._ended - self._taker.begun >= self._spans_max:
+        if self._ended - self._counting_exporter.dequeued >= self._spans_max:
             self.lost += 1
             self._full()
         else:
@@ -104,16 +104,16 @@ class BoundedSpanProcessor(BatchSpanProcessor):
 
 
 class SdkLogHandler(logging.Handler):
-    """Forwards the SDK's log records from any thread to the callback ``say``, which runs in the reactor thread."""
+    """Forwards the SDK's log records from any thread to ``write_log``, which runs in the reactor thread."""
 
-    def __init__(self, reactor: IReactorFromThreads, say: Callable[[str, str], None]) -> None:
+    def __init__(self, reactor: IReactorFromThreads, write_log: Callable[[str, str], None]) -> None:
         super().__init__(logging.WARNING)
         self._reactor = reactor
-        self._say = say
+        self._log = write_log
 
     def emit(self, record: logging.LogRecord) -> None:
         """Forward one record."""
-        self._reactor.callFromThread(self._say, record.name, record.getMessage())
+        self._reactor.callFromThread(self._log, record.name, record.getMessage())
 
 
 class OtlpPipeline:
@@ -124,9 +124,9 @@ class OtlpPipeline:
         self._clock = clock
         self._reactor = reactor
         self._log_throttle = LogThrottle(clock, LOG_INTERVAL_S)
-        self._said = SdkLogHandler(reactor, self._say)
+        self._log_handler = SdkLogHandler(reactor, self._log)
         self._logger = logging.getLogger(LIBRARY)
-        self._logger.addHandler(self._said)
+        self._logger.addHandler(self._log_handler)
         self._processor = BoundedSpanProcessor(self.exporter, config.spans_max, self._full)
         resource = Resource.create(
             {"service.name": config.service, "service.instance.id": node, "service.version": release}
@@ -137,21 +137,21 @@ class OtlpPipeline:
         self.tracer = provider.get_tracer("relay", release)
 
     @property
-    def resting(self) -> bool:
+    def paused(self) -> bool:
         """Whether tracing is paused after a recent export failure."""
-        until = self.exporter.rests_until
+        until = self.exporter.paused_until
         return until != 0.0 and time.monotonic() < until
 
     @property
     def counts(self) -> tuple[int, int]:
         """The numbers of exported and lost spans."""
-        return self.exporter.taken, self.exporter.lost + self._processor.lost
+        return self.exporter.accepted, self.exporter.lost + self._processor.lost
 
     def close(self) -> Deferred[None]:
         """Flush the queued spans. The Deferred fires when that finishes, or after ``END_S``."""
         closed: Deferred[None] = Deferred()
 
-        def over() -> None:
+        def finished() -> None:
             if late.active():
                 late.cancel()
             if not closed.called:
@@ -159,18 +159,18 @@ class OtlpPipeline:
 
         def shut_down() -> None:
             self._processor.shutdown()  # type: ignore[no-untyped-call]  # as above
-            self._logger.removeHandler(self._said)
-            self._reactor.callFromThread(over)
+            self._logger.removeHandler(self._log_handler)
+            self._reactor.callFromThread(finished)
 
-        late = self._clock.callLater(END_S, over)
+        late = self._clock.callLater(END_S, finished)
         # A daemon thread, because the SDK may block for the length of its timeouts.
         Thread(target=shut_down, name="relay-spans-end", daemon=True).start()
         return closed
 
     def _full(self) -> None:
-        self._say("full", "too many spans are waiting for the collector (tracing.spans_max); dropping new ones")
+        self._log("full", "too many spans are waiting for the collector (tracing.spans_max); dropping new ones")
 
-    def _say(self, name: str, text: str) -> None:
+    def _log(self, name: str, text: str) -> None:
         others = self._log_throttle.due(name)
         if others is not None:
             log.warn("traces: {text}{others}", text=text, others=and_others(others))

@@ -57,7 +57,7 @@ ANSWERS: Final = frozenset((kinds.REPLY, kinds.ERROR, kinds.CANCEL))
 ROOTS: Final = frozenset((kinds.PUBLISH, kinds.PUSH, kinds.PULL))
 """Frame kinds that can start a trace."""
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
-PATIENCE_S: Final = 60.0
+RESPONSE_TIMEOUT_S: Final = 60.0
 """Timeout for an ``accept`` span whose message receives no response."""
 TRACE_FIELDS: Final = (kinds.TRACEPARENT, kinds.TRACESTATE)
 
@@ -69,18 +69,18 @@ class MessageSpan:
 
     Attributes:
         last: The time at which the latest child span ended, as Unix time in nanoseconds.
-        began: The value of the ``SpanRecorder``'s tick counter when the span started.
-        asked: The session and ``seq`` of the request, if it expects a response.
+        started_at: The value of the ``SpanRecorder``'s tick counter when the span started.
+        request_key: The session and ``seq`` of the request, if it expects a response.
     """
 
-    __slots__ = ("asked", "began", "context", "last", "span")
+    __slots__ = ("context", "last", "request_key", "span", "started_at")
 
-    def __init__(self, span: Span, last: int, began: int, asked: tuple[Session, int] | None) -> None:
+    def __init__(self, span: Span, last: int, started_at: int, request_key: tuple[Session, int] | None) -> None:
         self.span = span
         self.context = set_span_in_context(span, Context())
-        self.began = began
+        self.started_at = started_at
         self.last = last
-        self.asked = asked
+        self.request_key = request_key
 
 
 class SpanRecorder(MessageObserver):
@@ -100,7 +100,7 @@ class SpanRecorder(MessageObserver):
         self._left = config.traced_per_s_max
         self._open: dict[str, MessageSpan] = {}
         """The open spans, oldest first. The key is the ``traceparent`` that the span's message carries."""
-        self._asked: dict[tuple[Session, int], str] = {}
+        self._pending: dict[tuple[Session, int], str] = {}
         """The ``traceparent`` of each span that awaits a response, by session and ``seq``."""
         self._unanswered: deque[str] = deque()
         """The ``traceparent`` of each span that expects no response."""
@@ -138,7 +138,7 @@ class SpanRecorder(MessageObserver):
         self._second += 1
         while self._open:
             first = next(iter(self._open))
-            if self._open[first].began > self._second - PATIENCE_S:
+            if self._open[first].started_at > self._second - RESPONSE_TIMEOUT_S:
                 return
             self._end_span(first)
 
@@ -154,13 +154,13 @@ class SpanRecorder(MessageObserver):
 
     def accepted(self, session: Session, message: Message) -> None:
         fields = message.fields or {}
-        given: str = fields.get(kinds.TRACEPARENT, "")
-        parent = read_parent(given) if given else None
-        if given and parent is None:
-            given = ""
+        traceparent: str = fields.get(kinds.TRACEPARENT, "")
+        parent = read_parent(traceparent) if traceparent else None
+        if traceparent and parent is None:
+            traceparent = ""
             message.fields = {key: value for key, value in fields.items() if key not in TRACE_FIELDS} or None
             fields = message.fields or {}
-        CURRENT.set(given)
+        CURRENT.set(traceparent)
         if message.kind in ANSWERS:
             return
         if parent is None:
@@ -170,7 +170,7 @@ class SpanRecorder(MessageObserver):
             self._hub.sample_gap = self._next_gap() if self._left > 1 else None
         elif not parent.sampled:
             return
-        if not self._take_budget():
+        if not self._consume_budget():
             return
         now = self._now()
         label = LABELS.get(message.kind, "message")
@@ -183,15 +183,15 @@ class SpanRecorder(MessageObserver):
         span = self._collector.tracer.start_span(
             f"accept {label}", _context(parent, fields), SpanKind.SERVER, attributes, start_time=now
         )
-        place = span.get_span_context()
+        span_context = span.get_span_context()
         if not span.is_recording():
             return  # disabled by the SDK's environment variables
-        text = _written(place)
+        text = _written(span_context)
         message.fields = {**fields, kinds.TRACEPARENT: text}
         CURRENT.set(text)
         self._open[text] = MessageSpan(span, now, self._second, (session, message.seq) if message.seq else None)
         if message.seq:
-            self._asked[session, message.seq] = text
+            self._pending[session, message.seq] = text
         else:
             self._unanswered.append(text)
 
@@ -219,8 +219,8 @@ class SpanRecorder(MessageObserver):
     def sent(self, session: Session, message: Message) -> None:
         kind = message.kind
         if kind in (kinds.REPLY, kinds.ERROR):
-            if self._asked and not message.flags & kinds.MORE:
-                text = self._asked.get((session, message.seq))
+            if self._pending and not message.flags & kinds.MORE:
+                text = self._pending.get((session, message.seq))
                 if text is not None:
                     self._answered(text, message)
         elif kind in (kinds.PUSH, kinds.PULL) and message.fields and kinds.TRACEPARENT in message.fields:
@@ -234,12 +234,12 @@ class SpanRecorder(MessageObserver):
         Returns:
             The span and its ``traceparent``, or None if the trace is not sampled.
         """
-        context = self._within(fields)
+        context = self._parent_context(fields)
         if context is None:
             return None
         span = self._collector.tracer.start_span(name, context, kind, attributes)
-        place = span.get_span_context()
-        return (span, _written(place)) if span.is_recording() else None
+        span_context = span.get_span_context()
+        return (span, _written(span_context)) if span.is_recording() else None
 
     def posting(self, webhook: str, events: list[bytes]) -> WebhookSpan | None:
         """Start a span for a webhook request.
@@ -248,9 +248,9 @@ class SpanRecorder(MessageObserver):
         """
         found = dict.fromkeys(msgspec.json.decode(each, type=WebhookTraceContext).traceparent for each in events)
         parents = [each for each in map(read_parent, found) if each is not None and each.sampled]
-        if not parents or not self._take_budget():
+        if not parents or not self._consume_budget():
             return None
-        links = [Link(_place(each, {})) for each in parents[1:]]
+        links = [Link(_span_context(each, {})) for each in parents[1:]]
         attributes: Attributes = {"relay.webhook": webhook, "relay.events": len(events)}
         span = self._collector.tracer.start_span(
             "webhook", _context(parents[0], {}), SpanKind.CLIENT, attributes, links
@@ -274,36 +274,36 @@ class SpanRecorder(MessageObserver):
         one_in = self._config.one_in
         return 1 + int(self._random() * (2 * one_in - 1)) if one_in else None
 
-    def _take_budget(self) -> bool:
+    def _consume_budget(self) -> bool:
         """Count one more span against the limit for this second.
 
         Return False if the limit has been reached, or if exporting is paused.
         """
-        if self._left <= 0 or self._collector.resting:
+        if self._left <= 0 or self._collector.paused:
             return False
         self._left -= 1
         return True
 
-    def _within(self, fields: Fields) -> Context | None:
+    def _parent_context(self, fields: Fields) -> Context | None:
         """Return the parent context for a message with ``fields``, or None if it is not sampled."""
         text = fields[kinds.TRACEPARENT]
-        passage = self._open.get(text)
-        if passage is not None:
-            return passage.context
+        message_span = self._open.get(text)
+        if message_span is not None:
+            return message_span.context
         parent = read_parent(text)
-        return _context(parent, fields) if parent is not None and parent.sampled and self._take_budget() else None
+        return _context(parent, fields) if parent is not None and parent.sampled and self._consume_budget() else None
 
-    def _step(self, fields: Fields, name: str, attributes: Attributes, began: int = 0) -> None:
-        """Record a span that ends now. It starts at ``began``, or by default at the end of the previous step."""
-        context = self._within(fields)
+    def _step(self, fields: Fields, name: str, attributes: Attributes, started_at: int = 0) -> None:
+        """Record a span that ends now. It starts at ``started_at``, or by default at the end of the previous step."""
+        context = self._parent_context(fields)
         if context is None:
             return
         now = self._now()
-        passage = self._open.get(fields[kinds.TRACEPARENT])
-        if passage is not None:
-            began = began or passage.last
-            passage.last = now
-        span = self._collector.tracer.start_span(name, context, attributes=attributes, start_time=began or now)
+        message_span = self._open.get(fields[kinds.TRACEPARENT])
+        if message_span is not None:
+            started_at = started_at or message_span.last
+            message_span.last = now
+        span = self._collector.tracer.start_span(name, context, attributes=attributes, start_time=started_at or now)
         span.end(now)
 
     def _answered(self, text: str, answer: Message) -> None:
@@ -318,25 +318,25 @@ class SpanRecorder(MessageObserver):
         self._end_span(text)
 
     def _end_span(self, text: str) -> None:
-        passage = self._open.pop(text, None)
-        if passage is not None:
-            if passage.asked is not None and self._asked.get(passage.asked) == text:
-                del self._asked[passage.asked]
-            passage.span.end(passage.last)
+        message_span = self._open.pop(text, None)
+        if message_span is not None:
+            if message_span.request_key is not None and self._pending.get(message_span.request_key) == text:
+                del self._pending[message_span.request_key]
+            message_span.span.end(message_span.last)
 
 
 def _context(parent: TraceParent | None, fields: Fields) -> Context:
     """Return a context for a remote parent span, or an empty context if ``parent`` is None."""
     if parent is None:
         return Context()
-    return set_span_in_context(NonRecordingSpan(_place(parent, fields)), Context())
+    return set_span_in_context(NonRecordingSpan(_span_context(parent, fields)), Context())
 
 
-def _written(place: SpanContext) -> str:
-    return write_parent(place.trace_id, place.span_id, place.trace_flags)
+def _written(span_context: SpanContext) -> str:
+    return write_parent(span_context.trace_id, span_context.span_id, span_context.trace_flags)
 
 
-def _place(parent: TraceParent, fields: Fields) -> SpanContext:
+def _span_context(parent: TraceParent, fields: Fields) -> SpanContext:
     state = fields.get(kinds.TRACESTATE)
     return SpanContext(
         int(parent.trace_id, 16), int(parent.span_id, 16), True, TraceFlags(parent.flags),
@@ -354,16 +354,16 @@ class WebhookSpan:
     """The span of one webhook request."""
 
     def __init__(self, span: Span) -> None:
-        place = span.get_span_context()
+        span_context = span.get_span_context()
         self._span = span
-        self.traceparent = _written(place)
+        self.traceparent = _written(span_context)
 
-    def over(self, status: int, why: str = "") -> None:
+    def finish(self, status: int, reason: str = "") -> None:
         """End the span with the HTTP status, or with 0 if there was no response."""
         if status:
             self._span.set_attribute("http.response.status_code", status)
         if not 200 <= status <= 299:
-            self._span.set_status(Status(StatusCode.ERROR, why or f"status {status}"))
+            self._span.set_status(Status(StatusCode.ERROR, reason or f"status {status}"))
         self._span.end()
 
 

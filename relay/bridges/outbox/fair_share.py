@@ -25,21 +25,21 @@ def sender_of(message: Message) -> str:
 
 
 class FairShare:
-    """Tracks each client's usage of a shared capacity. ``held`` is the total usage of all clients."""
+    """Tracks each client's usage of a shared capacity. ``used`` is the total usage of all clients."""
 
     def __init__(self, percent: int) -> None:
-        self.held = 0
+        self.used = 0
         self._percent = percent
         self._clients: dict[str, int] = {}
 
     def is_used_up(self, client: str, room: int) -> bool:
         """Return whether ``client`` has used up its share. ``room`` is the total capacity."""
         own = self._clients.get(client, 0)
-        return own > 0 and 100 * own >= self._percent * (room - self.held + own)
+        return own > 0 and 100 * own >= self._percent * (room - self.used + own)
 
     def add(self, client: str, amount: int) -> None:
         """Add ``amount``, which may be negative, to a client's usage."""
-        self.held += amount
+        self.used += amount
         own = self._clients.pop(client, 0) + amount
         if client and own:
             self._clients[client] = own

@@ -101,11 +101,11 @@ class OutboxUsage:
         self._events = FairShare(client_percent)
         self._counts = counts
 
-    def takes(self, entry: OutboxEntry, config: Destination) -> bool:
+    def has_capacity_for(self, entry: OutboxEntry, config: Destination) -> bool:
         """Return whether ``entry`` fits within both the outbox's limits and its client's share of those limits."""
         return not (
             self._counts.waiting >= config.pending_max
-            or self.bytes.held + entry.size > config.pending_bytes_max
+            or self.bytes.used + entry.size > config.pending_bytes_max
             or self._events.is_used_up(entry.client, config.pending_max)
             or self.bytes.is_used_up(entry.client, config.pending_bytes_max)
         )
@@ -151,10 +151,10 @@ class DurableOutbox:
         self._later = later
         self._counts = counts
         self._changed = changed
-        self._room = OutboxUsage(counts, client_percent)
+        self._usage = OutboxUsage(counts, client_percent)
         self._fresh: list[OutboxEntry] = []
         """Events held until the end of this reactor iteration, or until the initial load has finished."""
-        self._lanes = OutboxPartitions()
+        self._partitions = OutboxPartitions()
         self.refused: set[OutboxBatch] = set()
         """The batches that consist of one rejected event, and are waiting for their retry delay to pass."""
         self._due: deque[OutboxBatch] = deque()
@@ -176,16 +176,16 @@ class DurableOutbox:
         self._submit()
         self._stopped = True
 
-    def take(self, lane: str, event: bytes, at_ms: int, client: str = "") -> None:
-        """Queue ``event`` for delivery in the partition ``lane``.
+    def add(self, partition: str, event: bytes, at_ms: int, client: str = "") -> None:
+        """Queue ``event`` for delivery in the partition ``partition``.
 
         The event is dropped if the outbox is full, or if ``client`` has used up its share of the outbox.
         """
-        entry = OutboxEntry(lane, event, at_ms, client=client)
-        if not self._room.takes(entry, self.config):
+        entry = OutboxEntry(partition, event, at_ms, client=client)
+        if not self._usage.has_capacity_for(entry, self.config):
             self._counts.dropped["full"] += 1
             return
-        self._room.count(entry, 1)
+        self._usage.count(entry, 1)
         self._fresh.append(entry)
         if self._loaded and not self._submitting:
             self._submitting = True
@@ -202,7 +202,7 @@ class DurableOutbox:
         frame = encode_frame(Message(kinds.PUSH, self.config.name, entry.event, kinds.JSON))
         expires_ms = entry.at_ms + int(self.config.age_s_max * 1000)
         return QueuePut(
-            self.config.realm, self._queue, frame, entry.at_ms, expires_ms=expires_ms, ordering_key=entry.lane,
+            self.config.realm, self._queue, frame, entry.at_ms, expires_ms=expires_ms, ordering_key=entry.partition,
             queue_bytes_max=self.config.pending_bytes_max, context=entry,
         )  # fmt: skip
 
@@ -210,10 +210,10 @@ class DurableOutbox:
         for put in batch:
             entry: OutboxEntry = put.context
             if put.error is not None:
-                self._forget(entry, "store")
+                self._discard(entry, "store")
             else:
                 entry.number = put.number
-                self._lanes.append(entry)
+                self._partitions.append(entry)
         self._changed()
 
     def _load(self, after: int) -> None:
@@ -230,9 +230,9 @@ class DurableOutbox:
         damaged = []
         for item in items:
             entry = OutboxEntry(item.ordering_key, _event_of(item), item.at_ms, item.number, item.deliveries)
-            self._room.count(entry, 1)
+            self._usage.count(entry, 1)
             if entry.event:
-                self._lanes.append(entry)
+                self._partitions.append(entry)
             else:
                 damaged.append(entry)
         if damaged:
@@ -251,9 +251,9 @@ class DurableOutbox:
         """Return the next batch to send, or None. Retries come first, unless ``new`` is true."""
         if self._stopped or not self._loaded:
             return None
-        while self._due or self._lanes.ready:
-            if self._lanes.ready and (new or not self._due):
-                group = OutboxBatch(self._lanes.gather(self.config.batch_max), self._retry_due)
+        while self._due or self._partitions.ready:
+            if self._partitions.ready and (new or not self._due):
+                group = OutboxBatch(self._partitions.gather(self.config.batch_max), self._retry_due)
             else:
                 group = self._due.popleft()
             if self._drop_old(group):
@@ -264,16 +264,16 @@ class DurableOutbox:
         """Record that the receiver accepted the batch."""
         self._counts.delivered += len(group.entries)
         self._settle(group.entries)
-        self._lanes.release(group.entries)
+        self._partitions.release(group.entries)
 
-    def finished(self, group: OutboxBatch, entries: list[OutboxEntry], why: str = "") -> None:
-        """Remove ``entries`` from a batch. ``why`` is the reason for dropping them, or "" if they were delivered."""
+    def finished(self, group: OutboxBatch, entries: list[OutboxEntry], reason: str = "") -> None:
+        """Remove ``entries`` from a batch. ``reason`` is the reason for dropping them, or "" if they were delivered."""
         if entries:
             done = set(entries)
             group.entries = [each for each in group.entries if each not in done]
-            self._counts.delivered += 0 if why else len(entries)
-            self._settle(entries, why)
-            self._lanes.release(entries, group.lanes())
+            self._counts.delivered += 0 if reason else len(entries)
+            self._settle(entries, reason)
+            self._partitions.release(entries, group.partitions())
 
     def failed(self, group: OutboxBatch, refused: bool) -> None:
         """Record a failed delivery. ``refused`` means that the receiver rejected this particular batch.
@@ -285,9 +285,9 @@ class DurableOutbox:
         delivered = self._counts.delivered
         if not group.failures:
             group.mark = delivered
-        alone = group.failures >= FAILURES_MAX and delivered > group.mark
-        if (refused or alone) and len(group.entries) > 1:
-            parts = self._lanes.cut(group.entries)
+        fails_alone = group.failures >= FAILURES_MAX and delivered > group.mark
+        if (refused or fails_alone) and len(group.entries) > 1:
+            parts = self._partitions.cut(group.entries)
             self._due.extendleft(OutboxBatch(part, self._retry_due) for part in reversed(parts))
             return
         for entry in group.entries:
@@ -308,7 +308,7 @@ class DurableOutbox:
             # Retry it last, because this batch might be the one that makes the receiver time out.
             self._due.append(group)
 
-    def again(self, group: OutboxBatch) -> None:
+    def requeue(self, group: OutboxBatch) -> None:
         """Requeue a batch that was not sent, ahead of all others."""
         self._due.appendleft(group)
 
@@ -329,10 +329,10 @@ class DurableOutbox:
 
     # --- removing events ------------------------------------------------------------------------------------------
 
-    def _settle(self, entries: list[OutboxEntry], why: str = "") -> None:
-        """Delete ``entries`` from the store. ``why`` is the reason for dropping them, or "" if delivered."""
+    def _settle(self, entries: list[OutboxEntry], reason: str = "") -> None:
+        """Delete ``entries`` from the store. ``reason`` is the reason for dropping them, or "" if delivered."""
         for each in entries:
-            self._forget(each, why)
+            self._discard(each, reason)
         self._store.settle(
             [QueueSettlement(self.config.realm, self._queue, each.number, ACKED) for each in entries], self._settled
         )
@@ -345,10 +345,10 @@ class DurableOutbox:
                 name=self._label, count=len(errors), error=str(errors[0]),
             )  # fmt: skip
 
-    def _forget(self, entry: OutboxEntry, why: str) -> None:
-        self._room.count(entry, -1)
-        if why:
-            self._counts.dropped[why] += 1
+    def _discard(self, entry: OutboxEntry, reason: str) -> None:
+        self._usage.count(entry, -1)
+        if reason:
+            self._counts.dropped[reason] += 1
 
 
 def _event_of(item: QueueItem) -> bytes:

@@ -33,13 +33,13 @@ class OutboxEntry:
             not persisted.
     """
 
-    __slots__ = ("at_ms", "attempts", "client", "event", "lane", "number")
+    __slots__ = ("at_ms", "attempts", "client", "event", "number", "partition")
 
     def __init__(
-        self, lane: str, event: bytes, at_ms: int, number: int = 0, attempts: int = 0, client: str = ""
+        self, partition: str, event: bytes, at_ms: int, number: int = 0, attempts: int = 0, client: str = ""
     ) -> None:
         self.client = client
-        self.lane = lane
+        self.partition = partition
         self.event = event
         self.at_ms = at_ms
         self.number = number
@@ -72,25 +72,25 @@ class OutboxBatch(TimerEntry):
         """Make the batch available again after its retry delay."""
         self._due(self)
 
-    def lanes(self) -> dict[str, None]:
+    def partitions(self) -> dict[str, None]:
         """Return the partitions that this batch locks."""
-        return dict.fromkeys(each.lane for each in self.entries)
+        return dict.fromkeys(each.partition for each in self.entries)
 
 
 class OutboxPartitions:
     """The events that are not yet in a batch, by partition. The outbox limits their number."""
 
-    __slots__ = ("_held", "_lanes", "_ready")
+    __slots__ = ("_locked", "_partitions", "_ready")
 
     def __init__(self) -> None:
-        self._lanes: dict[str, deque[OutboxEntry]] = {}
+        self._partitions: dict[str, deque[OutboxEntry]] = {}
         self._ready: dict[str, None] = {}
         """Non-empty, unlocked partitions, in the order in which they became ready."""
-        self._held: set[str] = set()
+        self._locked: set[str] = set()
 
     def __len__(self) -> int:
         """Return the number of partitions, locked or not. Empty ones are deleted on release."""
-        return len(self._lanes)
+        return len(self._partitions)
 
     @property
     def ready(self) -> bool:
@@ -99,24 +99,24 @@ class OutboxPartitions:
 
     def append(self, entry: OutboxEntry) -> None:
         """Add an event to the end of its partition."""
-        lane = self._lanes.get(entry.lane)
-        if lane is None:
-            lane = self._lanes[entry.lane] = deque()
-        lane.append(entry)
-        if entry.lane not in self._held:
-            self._ready[entry.lane] = None
+        partition = self._partitions.get(entry.partition)
+        if partition is None:
+            partition = self._partitions[entry.partition] = deque()
+        partition.append(entry)
+        if entry.partition not in self._locked:
+            self._ready[entry.partition] = None
 
     def gather(self, batch_max: int) -> list[OutboxEntry]:
         """Take up to ``batch_max`` events from the front of the ready partitions, and lock those partitions."""
         entries: list[OutboxEntry] = []
         left = batch_max
         for name in list(islice(self._ready, batch_max)):
-            lane = self._lanes[name]
+            partition = self._partitions[name]
             del self._ready[name]
-            self._held.add(name)
-            taken = min(left, len(lane))
-            entries += [lane.popleft() for _ in range(taken)]
-            left -= taken
+            self._locked.add(name)
+            count = min(left, len(partition))
+            entries += [partition.popleft() for _ in range(count)]
+            left -= count
             if not left:
                 break
         return entries
@@ -128,24 +128,24 @@ class OutboxPartitions:
         If they all come from one partition, the result is one batch with the first half of the events. The second half
         goes back to the front of the partition.
         """
-        names = list(dict.fromkeys(each.lane for each in entries))
+        names = list(dict.fromkeys(each.partition for each in entries))
         if len(names) == 1:
             half = len(entries) // 2
-            self._lanes[names[0]].extendleft(reversed(entries[half:]))
+            self._partitions[names[0]].extendleft(reversed(entries[half:]))
             return [entries[:half]]
         first = set(names[: len(names) // 2])
         parts: tuple[list[OutboxEntry], list[OutboxEntry]] = ([], [])
         for entry in entries:
-            parts[entry.lane not in first].append(entry)
+            parts[entry.partition not in first].append(entry)
         return list(parts)
 
-    def release(self, entries: Iterable[OutboxEntry], still: Collection[str] = ()) -> None:
-        """Unlock the partitions to which ``entries`` belong. The partitions named in ``still`` stay locked."""
-        for name in dict.fromkeys(each.lane for each in entries):
-            if name in still:
+    def release(self, entries: Iterable[OutboxEntry], still_locked: Collection[str] = ()) -> None:
+        """Unlock the partitions to which ``entries`` belong. The partitions named in ``still_locked`` stay locked."""
+        for name in dict.fromkeys(each.partition for each in entries):
+            if name in still_locked:
                 continue
-            self._held.discard(name)
-            if self._lanes[name]:
+            self._locked.discard(name)
+            if self._partitions[name]:
                 self._ready[name] = None
             else:
-                del self._lanes[name]
+                del self._partitions[name]

@@ -23,7 +23,7 @@ class RedisClient:
     Args:
         entries: The configured endpoints, which are tried in turn.
         endpoint: Creates an endpoint from the host and port of a server in a cluster's slot map.
-        where: Describes the configured endpoints in log messages.
+        label: Describes the configured endpoints in log messages.
         connected: Called whenever a connection for commands has been established.
 
     Attributes:
@@ -34,13 +34,13 @@ class RedisClient:
     """
 
     def __init__(
-        self, entries: Sequence[IStreamClientEndpoint], endpoint: EndpointFactory, login: RedisCredentials, where: str,
+        self, entries: Sequence[IStreamClientEndpoint], endpoint: EndpointFactory, login: RedisCredentials, label: str,
         clock: IReactorTime, connected: Callable[[], object] = lambda: None,
     ) -> None:  # fmt: skip
         self._entries = deque(entries)
         self._endpoint = endpoint
         self._login = attrs.evolve(login, inspect=True)
-        self._outages = OutageLog(where)
+        self._outages = OutageLog(label)
         self._clock = clock
         self._on_connected = connected
         self._has_connected = False
@@ -86,14 +86,14 @@ class RedisClient:
         """Close the connections for commands. Dedicated connections are stopped by their owners."""
         return gatherResults([self.entry.stop(), *([] if self.cluster is None else [self.cluster.stop()])])
 
-    def ask(self, key: str, *words: Word) -> Deferred[Any]:
+    def execute(self, key: str, *words: Word) -> Deferred[Any]:
         """Send a command that uses ``key``. Any other keys in the command must have the same hash tag.
 
         Commands with the same ``key`` run in order. Failures are reported as txredisapi's ``RedisError``.
         """
         if self.cluster is not None:
-            return self.cluster.ask(key, *words)
-        return self.entry.ask(*words).addErrback(self._notice_demotion)
+            return self.cluster.execute(key, *words)
+        return self.entry.execute(*words).addErrback(self._notice_demotion)
 
     def connect(
         self, key: str, up: Callable[[Any], object], down: Callable[[], object],

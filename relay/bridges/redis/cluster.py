@@ -170,7 +170,7 @@ class RedisCluster:
 
     # --- commands ---------------------------------------------------------------------------------------------------
 
-    def ask(self, key: str, *words: Word) -> Deferred[Any]:
+    def execute(self, key: str, *words: Word) -> Deferred[Any]:
         """Send a command to the primary that serves ``key``. Failures are reported as ``RedisError``."""
         queue = self._queues.get(key)
         if queue is None:
@@ -201,12 +201,14 @@ class RedisCluster:
                 self._send(queue, queue.waiting.popleft(), connection)
                 continue
             if address is None or connection is None:
-                why = self._map_error and f"slot {queue.slot} has no known primary: {self._map_error}"
+                reason = self._map_error and f"slot {queue.slot} has no known primary: {self._map_error}"
             else:
-                why = connection.error and f"cluster primary {written(*address)}: {connection.error}"
-            if why or self._clock.seconds() >= command.deadline:
+                reason = connection.error and f"cluster primary {written(*address)}: {connection.error}"
+            if reason or self._clock.seconds() >= command.deadline:
                 self.refresh_soon()
-                queue.waiting.popleft().result.errback(NotSent(why or f"not connected to slot {queue.slot}'s primary"))
+                queue.waiting.popleft().result.errback(
+                    NotSent(reason or f"not connected to slot {queue.slot}'s primary")
+                )
             else:  # the first attempt to connect is still in progress
                 self._pause(queue)
         if not (queue.waiting or queue.in_flight or queue.timer) and self._queues.get(queue.key) is queue:
@@ -220,9 +222,9 @@ class RedisCluster:
             if digest in scripts:
                 words = ("EVALSHA", digest, *words[2:])
         if command.asking is not None:
-            connection.ask("ASKING").addErrback(Failure.trap, RedisError)  # the command itself then fails too
+            connection.execute("ASKING").addErrback(Failure.trap, RedisError)  # the command itself then fails too
         queue.in_flight += 1
-        connection.ask(*words).addBoth(self._answered, queue, command, scripts, digest)
+        connection.execute(*words).addBoth(self._answered, queue, command, scripts, digest)
 
     def _answered(self, reply: Any, queue: _KeyQueue, command: _Command, scripts: set[str], digest: str) -> None:
         queue.in_flight -= 1
@@ -322,7 +324,7 @@ class RedisCluster:
         self._suspect = False
         protocol = self._source.protocol
         host = getattr(protocol and protocol.transport.getPeer(), "host", "127.0.0.1")
-        self._source.ask("CLUSTER", "SLOTS").addCallback(self._load, host).addBoth(self._refreshed)
+        self._source.execute("CLUSTER", "SLOTS").addCallback(self._load, host).addBoth(self._refreshed)
 
     def _refreshed(self, result: Failure | None) -> None:
         if self._stopped:

@@ -68,19 +68,19 @@ class OutageLog:
     connections have recovered.
     """
 
-    def __init__(self, where: str) -> None:
-        self.where = where
+    def __init__(self, label: str) -> None:
+        self.where = label
         self._failed: set[RedisConnection] = set()
         self._reasons: set[str] = set()
 
-    def failed(self, connection: RedisConnection, why: str) -> None:
+    def failed(self, connection: RedisConnection, reason: str) -> None:
         """Record that a connection was lost or could not be established."""
-        if why not in self._reasons and len(self._reasons) < REASONS_MAX:
-            self._reasons.add(why)
-            log.warn("redis {where}: {why}; trying again", where=self.where, why=why)
+        if reason not in self._reasons and len(self._reasons) < REASONS_MAX:
+            self._reasons.add(reason)
+            log.warn("redis {where}: {why}; trying again", where=self.where, why=reason)
         self._failed.add(connection)
 
-    def works(self, connection: RedisConnection) -> None:
+    def mark_healthy(self, connection: RedisConnection) -> None:
         """Record that a connection is working."""
         if connection in self._failed:
             self._failed.discard(connection)
@@ -128,7 +128,7 @@ class RedisConnection:
         self._clock = clock
         self._endpoint = endpoint
         self._factory = _CommandFactory(None, None, 1) if message is None else _SubscriberFactory()
-        self._factory.keeper = self
+        self._factory.owner = self
         # Return replies as raw bytes, without guessing their type.
         self._factory.charset, self._factory.convertNumbers = None, False
         self._factory.replyTimeout = login.timeout_s if answers else None
@@ -152,7 +152,7 @@ class RedisConnection:
         stopped: Deferred[None] = self._factory.disconnect()
         return stopped
 
-    def ask(self, *words: Word) -> Deferred[Any]:
+    def execute(self, *words: Word) -> Deferred[Any]:
         """Send a command. Failures, including timeouts, are reported as txredisapi's ``RedisError``."""
         if self.protocol is None:
             return fail(NotSent(f"not connected: {self.error}" if self.error else "not connected"))
@@ -162,10 +162,10 @@ class RedisConnection:
             return fail(NotSent(str(error)))
         return answer
 
-    def drop(self, why: str) -> None:
+    def drop(self, reason: str) -> None:
         """Log a failure and reconnect, unless the connection is already down."""
         if self.protocol is not None:
-            self.failed(why)
+            self.failed(reason)
             self.abort()
 
     def abort(self) -> None:
@@ -202,7 +202,7 @@ class RedisConnection:
         protocol.begin()
         self.protocol = protocol
         self.error = ""
-        self._outages.works(self)
+        self._outages.mark_healthy(self)
         if self._login.primary and self.info and not self.cluster and self.message is None and not self._stopped:
             self._role_checks.start(CHECK_INTERVAL_S, now=False)
         self._up(protocol)
@@ -222,7 +222,7 @@ class RedisConnection:
 
         if not self._checking:
             self._checking = True
-            self.ask("INFO", "replication").addBoth(answered)
+            self.execute("INFO", "replication").addBoth(answered)
 
     def _stop_checking(self) -> None:
         if self._role_checks.running:
@@ -244,11 +244,11 @@ class RedisConnection:
                 self.failed("connection lost")
             self._down()
 
-    def failed(self, why: str) -> None:
+    def failed(self, reason: str) -> None:
         """Record and log a failure, unless the connection is being stopped."""
         if not self._stopped:
-            self.error = why
-            self._outages.failed(self, why)
+            self.error = reason
+            self._outages.failed(self, reason)
 
 
 def describe(failure: Failure, login: RedisCredentials) -> str:
@@ -277,15 +277,15 @@ class ExplainingMixin:
 
     replyQueue: Any  # noqa: N815 - txredisapi's name
 
-    def connectionLost(self, why: Failure) -> None:
+    def connectionLost(self, reason: Failure) -> None:
         """Fail the pending commands with the cause of the disconnection.
 
         txredisapi would fail them without the cause.
         """
         self.connected = 0
-        while self.replyQueue.waiting and not why.check(ConnectionClosed):
-            self.replyQueue.put(NotConnected(why.getErrorMessage()))
-        super().connectionLost(why)  # type: ignore[misc]  # txredisapi's
+        while self.replyQueue.waiting and not reason.check(ConnectionClosed):
+            self.replyQueue.put(NotConnected(reason.getErrorMessage()))
+        super().connectionLost(reason)  # type: ignore[misc]  # txredisapi's
 
 
 class _ReportingMixin(ExplainingMixin):
@@ -295,16 +295,16 @@ class _ReportingMixin(ExplainingMixin):
 
     def connectionMade(self) -> None:
         """Start the login, deferring txredisapi's own setup until ``begin``."""
-        self.factory.keeper.connected(self)
+        self.factory.owner.connected(self)
 
     def begin(self) -> None:
         """Run txredisapi's setup after a successful login."""
         super().connectionMade()  # type: ignore[misc]  # txredisapi's
 
-    def connectionLost(self, why: Failure) -> None:
+    def connectionLost(self, reason: Failure) -> None:
         """Report the lost connection."""
-        super().connectionLost(why)
-        self.factory.keeper.lost(self)
+        super().connectionLost(reason)
+        self.factory.owner.lost(self)
 
 
 class _Commands(_ReportingMixin, RedisProtocol):  # type: ignore[misc]  # txredisapi has no types
@@ -313,7 +313,7 @@ class _Commands(_ReportingMixin, RedisProtocol):  # type: ignore[misc]  # txredi
 
 class _Subscriber(_ReportingMixin, SubscriberProtocol):  # type: ignore[misc]  # as above
     def messageReceived(self, pattern: object, channel: bytes, message: bytes) -> None:  # noqa: N802 - txredisapi's
-        self.factory.keeper.message(channel, message)
+        self.factory.owner.message(channel, message)
 
     def replyReceived(self, reply: Any) -> None:  # noqa: N802 - txredisapi's
         """Handle the messages of sharded pub/sub, which txredisapi does not support.
@@ -322,9 +322,9 @@ class _Subscriber(_ReportingMixin, SubscriberProtocol):  # type: ignore[misc]  #
         """
         kind = reply[0] if type(reply) is list and reply else None
         if kind == b"smessage":
-            self.factory.keeper.message(reply[1], reply[2])
+            self.factory.owner.message(reply[1], reply[2])
         elif kind == b"sunsubscribe":
-            self.factory.keeper.unsubscribed(reply[1])
+            self.factory.owner.unsubscribed(reply[1])
         else:
             super().replyReceived(reply)
 
@@ -343,14 +343,14 @@ class _SubscriberFactory(SubscriberFactory):  # type: ignore[misc]  # as above
 class _LoggingEndpoint:
     """Wraps an endpoint to log connection failures, which txredisapi retries silently."""
 
-    def __init__(self, endpoint: IStreamClientEndpoint, keeper: RedisConnection) -> None:
+    def __init__(self, endpoint: IStreamClientEndpoint, owner: RedisConnection) -> None:
         self._endpoint = endpoint
-        self._keeper = keeper
+        self._owner = owner
 
     def connect(self, protocolFactory: Any) -> Deferred[Any]:  # noqa: N803 - Twisted's name
         connecting: Deferred[Any] = self._endpoint.connect(protocolFactory)
         return connecting.addErrback(self._failed)
 
     def _failed(self, failure: Failure) -> Failure:
-        self._keeper.failed(failure.getErrorMessage().rstrip("."))
+        self._owner.failed(failure.getErrorMessage().rstrip("."))
         return failure

@@ -42,7 +42,7 @@ EPOCH_BYTES: Final = 6
 RUN_LETTERS: Final = 8
 READ_BYTES_MAX: Final = 8_388_608
 """Approximate size limit for a page when the query sets none."""
-FORGOTTEN_BITS: Final = 24
+EXPIRY_PERIOD_SHIFT: Final = 24
 PARTITIONS: Final = 4096
 """The number of partitions in a Redis Cluster. It determines the keys of stored channels, so it must not change.
 
@@ -122,7 +122,7 @@ class RedisHistory:
 
     def _evaluate(self, script: str, prefix: str, *arguments: Word) -> Deferred[Any]:
         key = f"{prefix}:lineage"
-        return self._client.ask(key, "EVAL", script, 2, key, f"{prefix}:forgotten", *arguments)
+        return self._client.execute(key, "EVAL", script, 2, key, f"{prefix}:forgotten", *arguments)
 
     # --- IHistory ---------------------------------------------------------------------------------------------------
 
@@ -160,9 +160,9 @@ class RedisHistory:
                 for each in part:
                     each.error = error
                 return
-            for each, (offset, epoch, how) in zip(part, result, strict=True):
-                each.offset, each.epoch, each.repeated = offset, epoch.decode(), how == 1
-                if how == 2:
+            for each, (offset, epoch, status) in zip(part, result, strict=True):
+                each.offset, each.epoch, each.repeated = offset, epoch.decode(), status == 1
+                if status == 2:
                     each.error = Conflict("another message was stored under that idempotency key")
         finally:
             self._finish(pending)
@@ -177,28 +177,28 @@ class RedisHistory:
             oldest = self._pending.popleft()
             oldest.done(oldest.batch)
 
-    def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
+    def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of history with one script call."""
         now_ms = self._now_ms()
         # Redis also expires channels without counting them, but never within one such period.
-        period = now_ms // (self._idle_ms + 1) << FORGOTTEN_BITS
+        period = now_ms // (self._idle_ms + 1) << EXPIRY_PERIOD_SHIFT
 
         def found(answer: Sequence[Any]) -> None:
-            epoch, first, last, publications, retained, forgotten = answer
+            epoch, first, last, publications, retained, evicted = answer
             done(HistoryResult(
                 epoch.decode(), first, last, tuple(Publication(*each) for each in publications),
-                Publication(*retained) if retained else None, None, 0 if wanted.after else period + forgotten,
+                Publication(*retained) if retained else None, None, 0 if query.after else period + evicted,
             ))  # fmt: skip
 
         def failed(failure: Failure) -> None:
             done(HistoryResult("", 1, 0, error=_error_of(failure)))
 
-        prefix = self._prefix(self.partition(wanted.realm, wanted.channel))
+        prefix = self._prefix(self.partition(query.realm, query.channel))
         self._evaluate(
-            READ, prefix, f"{prefix}:h:{wanted.realm}\0{wanted.channel}", now_ms, self._idle_ms, self._run_id(),
-            f"({wanted.after}-0" if wanted.after else "-", f"({wanted.before}-0" if wanted.before else "+",
-            wanted.since_ms, wanted.limit, wanted.bytes_max or READ_BYTES_MAX, int(wanted.backwards),
-            _slot(wanted.realm, wanted.channel),
+            READ, prefix, f"{prefix}:h:{query.realm}\0{query.channel}", now_ms, self._idle_ms, self._run_id(),
+            f"({query.after}-0" if query.after else "-", f"({query.before}-0" if query.before else "+",
+            query.since_ms, query.limit, query.bytes_max or READ_BYTES_MAX, int(query.backwards),
+            _slot(query.realm, query.channel),
         ).addCallbacks(found, failed)  # fmt: skip
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
@@ -209,7 +209,7 @@ class RedisHistory:
         )
 
 
-def told(content: bytes) -> list[tuple[str, str, str, Publication]]:
+def decode_broadcast(content: bytes) -> list[tuple[str, str, str, Publication]]:
     """Decode the pub/sub message that the ``APPEND`` script publishes. Raises ``ValueError``.
 
     Return a (realm, channel, epoch, publication) tuple for each publication in it.

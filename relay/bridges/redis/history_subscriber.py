@@ -20,8 +20,8 @@ from twisted.internet.interfaces import IReactorTime
 from relay.interfaces import IHistory
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication
 
-Tell = Callable[[str, str, str, Publication], object]
-Place = tuple[str, str]
+Deliver = Callable[[str, str, str, Publication], object]
+ChannelKey = tuple[str, str]
 """A realm and a channel."""
 
 CHANNELS_MAX: Final = 100_000
@@ -31,7 +31,7 @@ If a channel's offset is not remembered, its catch-up fetches the publications s
 """
 CHANNELS_IDLE_MAX: Final = 10_000
 """Above this number of channels, the offsets of those without a publication in the last ``SLACK_MS`` are evicted."""
-HELD_MAX: Final = 1000
+BUFFERED_MAX: Final = 1000
 READS_MAX: Final = 32
 PAGE: Final = 500
 REWRITTEN_MAX: Final = 1000
@@ -39,7 +39,7 @@ REWRITTEN_MAX: Final = 1000
 
 The new primary may have reused them for other publications.
 """
-AGAIN_S: Final = 0.2
+RETRY_S: Final = 0.2
 SLACK_MS: Final = 10_000
 """Allowance for clock skew between nodes."""
 
@@ -71,18 +71,19 @@ class _Position:
 class ChannelCatchUp:
     """The state of one channel while its missed publications are fetched.
 
-    The next read starts after the offset ``after``. ``held`` buffers the live publications that arrive in the meantime.
+    The next read starts after the offset ``after``. ``buffered`` holds the live publications that arrive in the
+    meantime.
     """
 
-    __slots__ = ("after", "epoch", "held", "more", "partition", "place", "since_ms")
+    __slots__ = ("after", "buffered", "epoch", "key", "more", "partition", "since_ms")
 
-    def __init__(self, place: Place, partition: int, epoch: str, after: int, since_ms: int) -> None:
-        self.place = place
+    def __init__(self, key: ChannelKey, partition: int, epoch: str, after: int, since_ms: int) -> None:
+        self.key = key
         self.partition = partition
         self.epoch = epoch
         self.after = after
         self.since_ms = since_ms
-        self.held: list[tuple[str, Publication]] = []
+        self.buffered: list[tuple[str, Publication]] = []
         self.more = False
 
 
@@ -90,7 +91,7 @@ class RedisHistorySubscriber:
     """Forwards Redis publications to this node's clients, and fills gaps after a reconnect.
 
     Args:
-        tell: Delivers a publication to the local subscribers.
+        on_publication: Delivers a publication to the local subscribers.
         followed: Returns the Redis-backed channels that have local subscribers. Its argument lists the channels that
             have had publications so far, so that it can match them against pattern subscriptions.
         partition: Returns the partition of a realm's channel.
@@ -98,22 +99,23 @@ class RedisHistorySubscriber:
     """
 
     def __init__(
-        self, history: IHistory, tell: Tell, followed: Callable[[Iterable[Place]], Iterable[Place]],
+        self, history: IHistory, on_publication: Deliver,
+        followed: Callable[[Iterable[ChannelKey]], Iterable[ChannelKey]],
         clock: IReactorTime, now_ms: Callable[[], int], partition: Callable[[str, str], int] = lambda realm, name: 0,
         silent_s: float = 0.0,
     ) -> None:  # fmt: skip
         self._history = history
-        self._tell = tell
+        self._on_publication = on_publication
         self._followed = followed
         self._clock = clock
         self._now_ms = now_ms
         self._partition = partition
         self._silent_ms = int(silent_s * 1000)
-        self._newest: OrderedDict[Place, _Position] = OrderedDict()
+        self._newest: OrderedDict[ChannelKey, _Position] = OrderedDict()
         """The channels' positions, least recently used first."""
         self._evicted_ms: dict[int, int] = {}
         """For each partition, the time of the latest publication whose channel's position has been evicted."""
-        self._behind: dict[Place, ChannelCatchUp] = {}
+        self._catching_up: dict[ChannelKey, ChannelCatchUp] = {}
         self._waiting: deque[ChannelCatchUp] = deque()
         self._reads = 0
         self._parked: list[ChannelCatchUp] = []
@@ -122,37 +124,37 @@ class RedisHistorySubscriber:
         self._started_at_ms = now_ms()
         self._lost_at_ms: dict[int, int] = {}
 
-    def heard(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
+    def publication_received(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
         """Handle a live publication. Redis sends them in offset order."""
-        place = realm, channel
-        reading = self._behind.get(place) if self._behind else None
+        key = realm, channel
+        reading = self._catching_up.get(key) if self._catching_up else None
         if reading is None:
-            last = self._newest.get(place)
+            last = self._newest.get(key)
             if last is not None and epoch == last.retired:
                 # A replaced primary that wakes up still broadcasts the commands it had buffered. But a slot can also
                 # return to its earlier shard, so let the current primary decide.
-                self._catch_up(place, 0)
+                self._catch_up(key, 0)
                 self._start_reads()
             else:
-                self._deliver(place, epoch, publication)
-        elif len(reading.held) < HELD_MAX:
-            reading.held.append((epoch, publication))
+                self._deliver(key, epoch, publication)
+        elif len(reading.buffered) < BUFFERED_MAX:
+            reading.buffered.append((epoch, publication))
         else:
             reading.more = True  # the catch-up will read it instead
 
-    def _deliver(self, place: Place, epoch: str, publication: Publication) -> None:
+    def _deliver(self, key: ChannelKey, epoch: str, publication: Publication) -> None:
         newest = self._newest
-        last = newest.get(place)
+        last = newest.get(key)
         if last is None:
             self._evict()
-            last = newest[place] = _Position(epoch)
+            last = newest[key] = _Position(epoch)
         elif publication.offset <= last.offset and epoch == last.epoch:
             return  # a catch-up read it before it arrived on the subscription
-        newest.move_to_end(place)
+        newest.move_to_end(key)
         last.move(epoch, publication.offset)
         last.stale = False
         last.latest_ms = max(last.latest_ms, publication.at_ms)
-        self._tell(*place, epoch, publication)
+        self._on_publication(*key, epoch, publication)
 
     def _evict(self) -> None:
         """Make room for another position.
@@ -162,52 +164,52 @@ class RedisHistorySubscriber:
         """
         newest = self._newest
         while len(newest) >= min(CHANNELS_IDLE_MAX, CHANNELS_MAX):
-            place, last = next(iter(newest.items()))
+            key, last = next(iter(newest.items()))
             if len(newest) < CHANNELS_MAX and last.latest_ms >= self._now_ms() - SLACK_MS:
                 return
-            del newest[place]
-            partition = self._partition(*place)
+            del newest[key]
+            partition = self._partition(*key)
             delivered_ms = min(last.latest_ms, self._now_ms())  # the publishing node's clock may be far ahead
             self._evicted_ms[partition] = max(self._evicted_ms.get(partition, 0), delivered_ms)
 
     # --- catching up after a disconnect -------------------------------------------------------------------------------
 
-    def hears(self, so: bool, partitions: Collection[int] = (0,)) -> None:
-        """Record whether the node is subscribed to ``partitions``. ``so`` is True if it is, and False if it is not.
+    def set_subscribed(self, subscribed: bool, partitions: Collection[int] = (0,)) -> None:
+        """Record whether the node is subscribed to ``partitions``.
 
         When a subscription starts, fetch the publications that its channels missed.
         """
         changed = set(partitions)
-        if not so:
+        if not subscribed:
             for each in changed:
                 self._lost_at_ms.setdefault(each, self._now_ms() - self._silent_ms)
             self._subscribed -= changed
             return
         self._subscribed |= changed
         lost_at_ms = {each: self._lost_at_ms.pop(each, self._started_at_ms) for each in changed}
-        for reading in self._behind.values():
+        for reading in self._catching_up.values():
             if reading.partition in changed:
                 reading.more = True  # its last page may predate this outage
         self._waiting.extend(each for each in self._parked if each.partition in changed)
         self._parked = [each for each in self._parked if each.partition not in changed]
         followed = set(self._followed(self._newest))
-        for place, last in self._newest.items():
-            if place not in followed and self._partition(*place) in changed:
+        for key, last in self._newest.items():
+            if key not in followed and self._partition(*key) in changed:
                 last.stale = True
-        for place in followed:
-            partition = self._partition(*place)
-            if partition in changed and place not in self._behind:
-                self._catch_up(place, lost_at_ms[partition] - SLACK_MS)
+        for key in followed:
+            partition = self._partition(*key)
+            if partition in changed and key not in self._catching_up:
+                self._catch_up(key, lost_at_ms[partition] - SLACK_MS)
         self._start_reads()
 
-    def _catch_up(self, place: Place, since_ms: int) -> None:
+    def _catch_up(self, key: ChannelKey, since_ms: int) -> None:
         """Queue a catch-up from the channel's position, or from ``since_ms`` if the position is unknown or stale."""
-        last, partition = self._newest.get(place), self._partition(*place)
+        last, partition = self._newest.get(key), self._partition(*key)
         if last is None:
             start = "", 0, max(since_ms, self._evicted_ms.get(partition, 0) + 1)
         else:
             start = last.epoch, last.offset, since_ms if last.stale else 0
-        reading = self._behind[place] = ChannelCatchUp(place, partition, *start)
+        reading = self._catching_up[key] = ChannelCatchUp(key, partition, *start)
         self._waiting.append(reading)
 
     def _start_reads(self) -> None:
@@ -220,12 +222,12 @@ class RedisHistorySubscriber:
                 self._parked.append(reading)
 
     def _read(self, reading: ChannelCatchUp) -> None:
-        wanted = HistoryQuery(*reading.place, after=reading.after, since_ms=reading.since_ms, limit=PAGE)
-        self._history.read(wanted, partial(self._found, reading))
+        query = HistoryQuery(*reading.key, after=reading.after, since_ms=reading.since_ms, limit=PAGE)
+        self._history.read(query, partial(self._found, reading))
 
     def _retry(self, reading: ChannelCatchUp) -> None:
         if reading.partition in self._subscribed:
-            self._clock.callLater(AGAIN_S, self._read, reading)
+            self._clock.callLater(RETRY_S, self._read, reading)
         else:
             self._parked.append(reading)
             self._reads -= 1
@@ -239,18 +241,18 @@ class RedisHistorySubscriber:
             self._change_epoch(reading, page.epoch)
             return
         for each in page.publications:
-            self._deliver(reading.place, page.epoch, each)
+            self._deliver(reading.key, page.epoch, each)
             reading.after, reading.epoch = each.offset, page.epoch
-        doubtful = any(epoch != page.epoch and _log(epoch) == _log(page.epoch) for epoch, _ in reading.held)
+        doubtful = any(epoch != page.epoch and _log(epoch) == _log(page.epoch) for epoch, _ in reading.buffered)
         if reading.more or doubtful or (page.publications and reading.after < page.last):
             reading.more = False
-            reading.held.clear()  # the next read includes them
+            reading.buffered.clear()  # the next read includes them
             self._read(reading)
             return
-        del self._behind[reading.place]
-        for epoch, publication in reading.held:
+        del self._catching_up[reading.key]
+        for epoch, publication in reading.buffered:
             if _log(epoch) != _log(page.epoch) or publication.offset > reading.after:
-                self._deliver(reading.place, epoch, publication)
+                self._deliver(reading.key, epoch, publication)
         self._reads -= 1
         self._start_reads()
 
@@ -277,11 +279,11 @@ class RedisHistorySubscriber:
                     last.move(epoch, reading.after)
             self._read(reading)
 
-        last = self._newest.get(reading.place)
+        last = self._newest.get(reading.key)
         latest_ms = self._now_ms() if last is None else last.latest_ms
         after = max(0, reading.after - REWRITTEN_MAX)
-        wanted = HistoryQuery(*reading.place, after=after, before=reading.after + 1, since_ms=latest_ms + 1, limit=1)
-        self._history.read(wanted, found)
+        query = HistoryQuery(*reading.key, after=after, before=reading.after + 1, since_ms=latest_ms + 1, limit=1)
+        self._history.read(query, found)
 
 
 def _log(epoch: str) -> str:

@@ -42,18 +42,20 @@ class RedisPresence:
             realms.setdefault(realm, []).extend((at_ms, user))
         for realm, pairs in realms.items():
             key = self._names + realm
-            self._client.ask(key, "ZADD", key, "GT", *pairs).addErrback(_not_written)
-            self._client.ask(key, "ZREMRANGEBYRANK", key, 0, -self._users_max - 1).addErrback(_not_written)
+            self._client.execute(key, "ZADD", key, "GT", *pairs).addErrback(_not_written)
+            self._client.execute(key, "ZREMRANGEBYRANK", key, 0, -self._users_max - 1).addErrback(_not_written)
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the later of the times in Redis and in the local store."""
 
         def found(score: bytes | None) -> None:
-            here = int(float(score or 0))
+            seen_at = int(float(score or 0))
             if self._own is None:
-                done(here)
+                done(seen_at)
             else:
-                self._own.last_seen(realm, user, lambda own: done(max(here, own) if isinstance(own, int) else here))
+                self._own.last_seen(
+                    realm, user, lambda own: done(max(seen_at, own) if isinstance(own, int) else seen_at)
+                )
 
         def failed(failure: Failure) -> None:
             failure.trap(RedisError)
@@ -63,7 +65,7 @@ class RedisPresence:
                 self._own.last_seen(realm, user, done)
 
         key = self._names + realm
-        self._client.ask(key, "ZSCORE", key, user).addCallbacks(found, failed)
+        self._client.execute(key, "ZSCORE", key, user).addCallbacks(found, failed)
 
 
 def _not_written(failure: Failure) -> None:

@@ -60,9 +60,9 @@ class SentinelEndpoint:
                 found.callback(address)
 
         def failed(failure: Failure, sentinel: str) -> None:
-            why = describe(failure, self._login)
-            hint = "; check redis.sentinel_password" if why.startswith(("NOAUTH", "WRONGPASS")) else ""
-            errors.append(f"Sentinel {sentinel}: {why}{hint}")
+            reason = describe(failure, self._login)
+            hint = "; check redis.sentinel_password" if reason.startswith(("NOAUTH", "WRONGPASS")) else ""
+            errors.append(f"Sentinel {sentinel}: {reason}{hint}")
             if not settled and len(errors) == len(self._sentinels):
                 found.errback(MasterNotFoundError("; ".join(sorted(errors))))
 

@@ -53,33 +53,33 @@ class ShardSubscriber:
     Args:
         channels: Returns the names of the channels.
         message: Called with the content of each message.
-        hears: Called with True when subscriptions start, and with False when they end. The second argument lists the
-            indexes of the channels. A channel's messages are passed on only between these two calls.
+        on_subscribed: Called with True when subscriptions start, and with False when they end. The second argument
+            lists the indexes of the channels. A channel's messages are passed on only between these two calls.
     """
 
     def __init__(
         self, client: RedisClient, channels: Callable[[], Sequence[bytes]], message: Callable[[bytes], object],
-        hears: Callable[[bool, Collection[int]], object], clock: IReactorTime,
+        on_subscribed: Callable[[bool, Collection[int]], object], clock: IReactorTime,
     ) -> None:  # fmt: skip
         self._client = client
         self._list_channels = channels
         self._message = message
-        self._hears = hears
+        self._on_subscribed = on_subscribed
         self._clock = clock
         self._channels: list[tuple[bytes, int]] = []
         """The name and slot of each channel."""
         self._indexes: dict[bytes, int] = {}
         self._shards: dict[Address, _Shard] = {}
         self._unreported: set[int] = set()
-        """The new subscriptions that have not been reported to ``hears`` yet. They are reported in batches."""
+        """The new subscriptions that have not been reported to ``on_subscribed`` yet. They are reported in batches."""
         self._timer: IDelayedCall | None = None
 
     @property
     def error(self) -> str:
         """Why the messages of some shard cannot be received, or "" if no such problem is known."""
         for address, shard in self._shards.items():
-            if why := shard.connection.error or shard.rejection:
-                return f"cluster primary {written(*address)}: {why}"
+            if reason := shard.connection.error or shard.rejection:
+                return f"cluster primary {written(*address)}: {reason}"
         return ""
 
     def start(self) -> None:
@@ -106,7 +106,7 @@ class ShardSubscriber:
     def _check(self) -> None:
         """Bring the connections and subscriptions in line with the slot map."""
         cluster, self._timer = self._client.cluster, None
-        wanted: dict[Address, set[int]] = {}
+        desired: dict[Address, set[int]] = {}
         if cluster is not None:
             self._timer = self._clock.callLater(CHECK_INTERVAL_S, self._check)
             if not self._channels:
@@ -114,13 +114,13 @@ class ShardSubscriber:
                 self._indexes = {name: index for index, (name, _) in enumerate(self._channels)}
             for index, (_, slot) in enumerate(self._channels):
                 if (owner := cluster.owner(slot)) is not None:
-                    wanted.setdefault(owner, set()).add(index)
+                    desired.setdefault(owner, set()).add(index)
         for address, shard in list(self._shards.items()):
-            if address in wanted:
-                self._forget(shard, shard.requested - wanted[address])
+            if address in desired:
+                self._remove_channels(shard, shard.requested - desired[address])
             else:
                 self._close(address)
-        for address, indexes in wanted.items():
+        for address, indexes in desired.items():
             shard = self._shards.get(address) or self._open(address)
             if shard.connection.protocol is not None:
                 self._subscribe(shard, indexes - shard.requested)
@@ -134,7 +134,7 @@ class ShardSubscriber:
                 self._check_soon()
 
         def down() -> None:
-            self._forget(shard, set(shard.requested))
+            self._remove_channels(shard, set(shard.requested))
 
         shard.connection = self._client.connect_to(address, up, down, partial(self._received, shard))
         shard.connection.unsubscribed = partial(self._unsubscribed, shard)
@@ -143,7 +143,7 @@ class ShardSubscriber:
 
     def _close(self, address: Address) -> None:
         shard = self._shards.pop(address)
-        self._forget(shard, set(shard.requested))
+        self._remove_channels(shard, set(shard.requested))
         shard.connection.stop()
 
     def _subscribe(self, shard: _Shard, indexes: set[int]) -> None:
@@ -164,7 +164,7 @@ class ShardSubscriber:
         else:
             shard.requested |= indexes
             gatherResults([
-                shard.connection.ask("SSUBSCRIBE", self._channels[index][0]).addCallbacks(
+                shard.connection.execute("SSUBSCRIBE", self._channels[index][0]).addCallbacks(
                     confirmed, rejected, callbackArgs=(index,), errbackArgs=(index,)
                 )
                 for index in indexes
@@ -179,7 +179,7 @@ class ShardSubscriber:
         now, timeout_s = self._clock.seconds(), self._client.timeout_s
         if shard.pinged_at is None:
             shard.pinged_at = now
-            shard.connection.ask("PING").addBoth(answered)
+            shard.connection.execute("PING").addBoth(answered)
         elif now - shard.pinged_at > timeout_s:
             shard.connection.drop(f"no answer for {timeout_s:g} s")
 
@@ -193,7 +193,7 @@ class ShardSubscriber:
     def _report(self, _: object = None) -> None:
         indexes, self._unreported = self._unreported, set()
         if indexes:
-            self._hears(True, indexes)
+            self._on_subscribed(True, indexes)
 
     def _unsubscribed(self, shard: _Shard, channel: bytes) -> None:
         index = self._indexes.get(channel)
@@ -202,14 +202,14 @@ class ShardSubscriber:
 
     def _lose(self, shard: _Shard, index: int) -> None:
         """Handle a subscription that the server has rejected or ended, usually because the slot has moved."""
-        self._forget(shard, shard.requested & {index})
+        self._remove_channels(shard, shard.requested & {index})
         if self._client.cluster is not None:
             self._client.cluster.refresh_soon()
 
-    def _forget(self, shard: _Shard, indexes: set[int]) -> None:
+    def _remove_channels(self, shard: _Shard, indexes: set[int]) -> None:
         lost = indexes & shard.subscribed
         shard.requested -= indexes
         shard.subscribed -= lost
         self._unreported -= lost
         if lost:
-            self._hears(False, lost)
+            self._on_subscribed(False, lost)

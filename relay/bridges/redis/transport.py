@@ -6,8 +6,8 @@
     PREFIX:DATABASE:to:INBOX   frames for one node: ``node u64 · publisher generation u32 · frame``, big-endian
 
 Each node has a publisher connection and a subscriber connection. A node receives frames on its inbox, a pub/sub channel
-with a random name (``ear`` in the code). It picks a new name each time its subscriber reconnects. A frame that is sent
-to the old inbox therefore has no recipients, and Redis reports that to the sender. Each publisher connection has a
+with a random name (``inbox`` in the code). It picks a new name each time its subscriber reconnects. A frame that is
+sent to the old inbox therefore has no recipients, and Redis reports that to the sender. Each publisher connection has a
 generation number, and frames from an older generation are ignored once a newer one has been seen.
 
 Together, these rules make the logical link between two nodes behave like a TCP connection. Frames arrive in order and
@@ -45,7 +45,7 @@ log = Logger(namespace="relay.bridges.redis_links")
 
 POLL_INTERVAL_S: Final = 1.0
 VERSION: Final = 1
-EAR_BYTES: Final = 9
+INBOX_NAME_BYTES: Final = 9
 _HEAD: Final = Struct(">QI")
 
 
@@ -55,47 +55,47 @@ def cluster_prefix(names: str) -> str:
 
 
 class NodeAnnouncement(msgspec.Struct, array_like=True, frozen=True):
-    """A node's heartbeat. ``ear`` is its inbox name, or "" on shutdown. Later versions may append fields."""
+    """A node's heartbeat. ``inbox`` is its inbox name, or "" on shutdown. Later versions may append fields."""
 
     version: int
     node: int
-    ear: str
+    inbox: str
 
 
 class RedisPeer:
     """The state of the link to one peer node."""
 
-    __slots__ = ("ear", "heard_at", "mouth", "up")
+    __slots__ = ("inbox", "last_seen_at", "publisher_generation", "up")
 
     def __init__(self) -> None:
-        self.ear = ""
-        self.heard_at = 0.0
-        self.mouth = 0
+        self.inbox = ""
+        self.last_seen_at = 0.0
+        self.publisher_generation = 0
         self.up = False
 
 
 class RedisSubscription:
     """The subscriber connection.
 
-    ``name`` is the current inbox name, or "" while there is no subscription. The callback ``hears`` is called with True
-    when the subscription starts, and with False when it is lost.
+    ``name`` is the current inbox name, or "" while there is no subscription. The callback ``on_subscribed`` is called
+    with True when the subscription starts, and with False when it is lost.
     """
 
     def __init__(
         self, connect: Callable[..., RedisConnection], names: str, random_bytes: Callable[[int], bytes],
-        hears: Callable[[bool], object], message: Callable[[bytes, bytes], object], others: Iterable[bytes],
+        on_subscribed: Callable[[bool], object], message: Callable[[bytes, bytes], object], others: Iterable[bytes],
     ) -> None:  # fmt: skip
         self.name = ""
         self.connection = connect(self._subscribe, self._lost, message)
         self._names = names
         self._random_bytes = random_bytes
-        self._on_subscribed = hears
+        self._on_subscribed = on_subscribed
         self._others = others
 
     def _subscribe(self, protocol: Any) -> None:
-        name = self._random_bytes(EAR_BYTES).hex()
+        name = self._random_bytes(INBOX_NAME_BYTES).hex()
 
-        def hears(_: object) -> None:
+        def subscribed(_: object) -> None:
             self.name = name
             self._on_subscribed(True)
 
@@ -106,11 +106,11 @@ class RedisSubscription:
         if self.connection.cluster:
             prefix = cluster_prefix(self._names)
             # The server confirms each channel separately, so send one command for each.
-            self.connection.ask("SSUBSCRIBE", f"{prefix}:to:{name}").addErrback(refused)
-            self.connection.ask("SSUBSCRIBE", f"{prefix}:nodes").addCallbacks(hears, refused)
+            self.connection.execute("SSUBSCRIBE", f"{prefix}:to:{name}").addErrback(refused)
+            self.connection.execute("SSUBSCRIBE", f"{prefix}:nodes").addCallbacks(subscribed, refused)
         else:
             channels = [f"{self._names}:nodes", f"{self._names}:to:{name}", *self._others]
-            protocol.subscribe(channels).addCallbacks(hears, refused)
+            protocol.subscribe(channels).addCallbacks(subscribed, refused)
 
     def _lost(self) -> None:
         self.name = ""
@@ -126,7 +126,7 @@ class RedisTransport:
         connect: Creates a ``RedisConnection`` from ``(up, down, message)``.
         queue_bytes_max: The limit on bytes not yet acknowledged by Redis, for all peers together.
         others: Additional channels to subscribe to on a single Redis, with their handlers.
-        hears: Called with True when the subscription starts, and with False when it is lost.
+        on_subscribed: Called with True when the subscription starts, and with False when it is lost.
     """
 
     def __init__(
@@ -140,22 +140,22 @@ class RedisTransport:
         silent_s: float,
         nodes_max: int = 64,
         others: Mapping[bytes, Callable[[bytes], object]] = MappingProxyType({}),
-        hears: Callable[[bool], object] = lambda _: None,
+        on_subscribed: Callable[[bool], object] = lambda _: None,
     ) -> None:
         self.node = node
         self._receiver: IRaftReceiver | None = None
         self.waiting = 0
         self.strays = 0  # ignored frames: malformed, or from stale links or unknown nodes
-        self._mouth = connect(self._publisher_up, self._publisher_down)
+        self._publisher = connect(self._publisher_up, self._publisher_down)
         self._names = names
         self._others = others
 
-        def listening(so: bool) -> None:
-            if so:
+        def listening(subscribed: bool) -> None:
+            if subscribed:
                 self._begin()
-            hears(so)
+            on_subscribed(subscribed)
 
-        self._ear = RedisSubscription(connect, names, random_bytes, listening, self._received, others)
+        self._subscription = RedisSubscription(connect, names, random_bytes, listening, self._received, others)
         self._clock = clock
         self._queue_bytes_max = queue_bytes_max
         self._silent_s = silent_s
@@ -165,7 +165,7 @@ class RedisTransport:
         self._echo_at = clock.seconds()
         self._stopped = False
         self._log_throttle = LogThrottle(clock, 60.0)
-        self._poll_loop = LoopingCall(self._look)
+        self._poll_loop = LoopingCall(self._poll)
         self._poll_loop.clock = clock
 
     def use(self, receiver: IRaftReceiver) -> None:
@@ -176,8 +176,8 @@ class RedisTransport:
 
     def start(self) -> None:
         """Connect and start sending heartbeats."""
-        self._mouth.start()
-        self._ear.connection.start()
+        self._publisher.start()
+        self._subscription.connection.start()
         # Send several heartbeats per timeout, so that one late heartbeat does not drop the link.
         self._poll_loop.start(min(POLL_INTERVAL_S, self._silent_s / 4), now=False)
 
@@ -186,8 +186,8 @@ class RedisTransport:
         if self._poll_loop.running:
             self._poll_loop.stop()
         self._stopped = True
-        self._say()
-        for each in (self._mouth, self._ear.connection):
+        self._announce()
+        for each in (self._publisher, self._subscription.connection):
             each.stop().addErrback(lambda failure: log.failure("closing the connection to redis", failure=failure))
 
     # --- IRaftTransport ---------------------------------------------------------------------------------------------
@@ -199,8 +199,8 @@ class RedisTransport:
             return False
         size = len(frame)
         self.waiting += size
-        self._publish(f"to:{peer.ear}", _HEAD.pack(self.node, self._publisher_generation) + frame).addCallbacks(
-            partial(self._taken, node, peer.ear, size), partial(self._refused, size)
+        self._publish(f"to:{peer.inbox}", _HEAD.pack(self.node, self._publisher_generation) + frame).addCallbacks(
+            partial(self._published, node, peer.inbox, size), partial(self._refused, size)
         )
         return True
 
@@ -216,22 +216,22 @@ class RedisTransport:
         """Do nothing; peers are removed when they stop or time out."""
 
     def _publish(self, name: str, content: bytes) -> Any:
-        if self._mouth.cluster:
-            return self._mouth.ask("SPUBLISH", f"{cluster_prefix(self._names)}:{name}", content)
-        return self._mouth.ask("PUBLISH", f"{self._names}:{name}", content)
+        if self._publisher.cluster:
+            return self._publisher.execute("SPUBLISH", f"{cluster_prefix(self._names)}:{name}", content)
+        return self._publisher.execute("PUBLISH", f"{self._names}:{name}", content)
 
-    def _taken(self, node: int, ear: str, size: int, heard: int) -> None:
+    def _published(self, node: int, inbox: str, size: int, recipients: int) -> None:
         """Handle the reply to PUBLISH, dropping the link if the frame had no recipients."""
         self.waiting -= size
-        if heard == 0:
-            self._unlink(node, ear)
+        if recipients == 0:
+            self._unlink(node, inbox)
 
     def _refused(self, size: int, failure: Failure) -> None:
         self.waiting -= size
         if failure.check(NotConnected):
             return
-        if self._mouth.cluster:
-            self._mouth.drop(failure.getErrorMessage())  # the slot has moved, and no frame may follow a lost one
+        if self._publisher.cluster:
+            self._publisher.drop(failure.getErrorMessage())  # the slot has moved, and no frame may follow a lost one
         elif self._log_throttle.due("refused") is not None:
             log.error("cannot publish to redis: {why}", why=failure.getErrorMessage())
 
@@ -244,28 +244,28 @@ class RedisTransport:
     def _begin(self) -> None:
         """Announce this node and bring up the links, provided that both connections are ready."""
         self._echo_at = self._clock.seconds()
-        self._say()
+        self._announce()
         for node in list(self._peers):
             self._link(node)
 
     def _publisher_down(self) -> None:
         for node, peer in list(self._peers.items()):
-            self._unlink(node, peer.ear)
+            self._unlink(node, peer.inbox)
 
-    def _say(self) -> None:
+    def _announce(self) -> None:
         """Announce this node's number and inbox."""
-        if self._mouth.protocol is not None and self._ear.name:
+        if self._publisher.protocol is not None and self._subscription.name:
             content = msgspec.msgpack.encode(
-                NodeAnnouncement(VERSION, self.node, "" if self._stopped else self._ear.name)
+                NodeAnnouncement(VERSION, self.node, "" if self._stopped else self._subscription.name)
             )
             self._publish("nodes", content).addErrback(partial(self._refused, 0))
 
     # --- the subscriber connection ----------------------------------------------------------------------------------
 
     def _received(self, channel: bytes, content: bytes) -> None:
-        take = self._others.get(channel)
-        if take is not None:
-            take(content)
+        handler = self._others.get(channel)
+        if handler is not None:
+            handler(content)
             return
         if channel.endswith(b":nodes"):
             self._on_announcement(content)
@@ -273,43 +273,43 @@ class RedisTransport:
         if len(content) <= _HEAD.size:
             self.strays += 1
             return
-        node, mouth = _HEAD.unpack_from(content)
+        node, generation = _HEAD.unpack_from(content)
         peer = self._peer(node)
-        if peer is None or mouth < peer.mouth or self._receiver is None:
+        if peer is None or generation < peer.publisher_generation or self._receiver is None:
             self.strays += 1
             return
-        peer.mouth = mouth
+        peer.publisher_generation = generation
         try:
             self._receiver.received(node, content[_HEAD.size :])
         except RemoteProtocolError as error:
             if self._log_throttle.due("frame") is not None:
                 log.error("a node that shares the redis sent an unreadable message: {error}", error=error)
-            self._ear.connection.abort()  # a new inbox resets all links
+            self._subscription.connection.abort()  # a new inbox resets all links
 
     # --- the other nodes --------------------------------------------------------------------------------------------
 
     def _on_announcement(self, content: bytes) -> None:
         try:
-            here = msgspec.msgpack.decode(content, type=NodeAnnouncement)
+            announcement = msgspec.msgpack.decode(content, type=NodeAnnouncement)
         except msgspec.DecodeError as error:
             if self._log_throttle.due("here") is not None:
                 name = f"{self._names}:nodes"
                 log.error("{name} in redis has a message not sent by a node: {error}", name=name, error=error)
             return
-        if here.node == self.node:
+        if announcement.node == self.node:
             self._echo_at = self._clock.seconds()
             return
-        peer = self._peer(here.node)
+        peer = self._peer(announcement.node)
         if peer is None:
             return
-        if peer.ear != here.ear:
-            self._unlink(here.node, peer.ear)
-            peer.ear = here.ear
-            if not here.ear:
-                del self._peers[here.node]  # the peer is shutting down
+        if peer.inbox != announcement.inbox:
+            self._unlink(announcement.node, peer.inbox)
+            peer.inbox = announcement.inbox
+            if not announcement.inbox:
+                del self._peers[announcement.node]  # the peer is shutting down
                 return
-            self._say()  # so that the peer need not wait for our next heartbeat
-        self._link(here.node)
+            self._announce()  # so that the peer need not wait for our next heartbeat
+        self._link(announcement.node)
 
     def _peer(self, node: int) -> RedisPeer | None:
         """Find or create a peer and mark it as alive. Return None if there are too many."""
@@ -323,33 +323,33 @@ class RedisTransport:
                     )
                 return None
             peer = self._peers[node] = RedisPeer()
-        peer.heard_at = self._clock.seconds()
+        peer.last_seen_at = self._clock.seconds()
         return peer
 
     def _link(self, node: int) -> None:
         peer = self._peers[node]
-        speaks = self._mouth.protocol is not None and self._ear.name
-        if speaks and peer.ear and not peer.up and self._receiver is not None:
+        speaks = self._publisher.protocol is not None and self._subscription.name
+        if speaks and peer.inbox and not peer.up and self._receiver is not None:
             peer.up = True
             self._receiver.linked(node)
 
-    def _unlink(self, node: int, ear: str) -> None:
-        """Mark the link to ``node`` as down, provided that the node's inbox is still named ``ear``."""
+    def _unlink(self, node: int, inbox: str) -> None:
+        """Mark the link to ``node`` as down, provided that the node's inbox is still named ``inbox``."""
         peer = self._peers.get(node)
-        if peer is not None and peer.ear == ear and peer.up:
+        if peer is not None and peer.inbox == inbox and peer.up:
             peer.up = False
-            peer.ear = "" if self._mouth.protocol is not None else ear
+            peer.inbox = "" if self._publisher.protocol is not None else inbox
             if self._receiver is not None:
                 self._receiver.unlinked(node)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Send a heartbeat and drop silent peers. Reconnect if this node has stopped receiving its own heartbeats."""
         now = self._clock.seconds()
         if now - self._echo_at > self._silent_s:
-            for connection in (self._mouth, self._ear.connection):
+            for connection in (self._publisher, self._subscription.connection):
                 connection.drop(f"no answer for {self._silent_s:g} s")
-        self._say()
+        self._announce()
         for node, peer in list(self._peers.items()):
-            if now - peer.heard_at > self._silent_s:
-                self._unlink(node, peer.ear)
+            if now - peer.last_seen_at > self._silent_s:
+                self._unlink(node, peer.inbox)
                 del self._peers[node]

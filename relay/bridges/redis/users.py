@@ -79,7 +79,7 @@ class RedisUserDirectory:
         self._known: dict[str, CachedUser] = {}
         self._next: list[str] = []
         """The users that have not been polled yet in the current pass over all users."""
-        self._poll_loop = LoopingCall(self._look)
+        self._poll_loop = LoopingCall(self._poll)
         self._poll_loop.clock = clock
 
     def __len__(self) -> int:
@@ -111,18 +111,18 @@ class RedisUserDirectory:
         stored: bytes | None = None
         key = self._config.auth_prefix + hello.user
         try:
-            stored = await self._client.ask(key, "GET", key)
+            stored = await self._client.execute(key, "GET", key)
         except RedisError as error:
             raise AuthUnavailable() from error
-        given = hello.password.encode("utf-8", "surrogatepass")
-        if not hmac.compare_digest(stored or b"", given) or not stored:
+        password = hello.password.encode("utf-8", "surrogatepass")
+        if not hmac.compare_digest(stored or b"", password) or not stored:
             raise Unauthenticated(WRONG)
         grant = Grant(hello.user, self._config.realm)
         return identity_of(grant, method=self.name, permit=self._config.permissions)
 
     # --- channels ---------------------------------------------------------------------------------------------------
 
-    async def let_in(self, found: Identity | Awaitable[Identity]) -> Identity:
+    async def admit(self, found: Identity | Awaitable[Identity]) -> Identity:
         """Load an authenticated user's channels, and then return the identity.
 
         If Redis is unavailable, the cached channels apply until a later poll succeeds.
@@ -133,9 +133,9 @@ class RedisUserDirectory:
             until = self._clock.seconds() + self._config.follow_s
             self._known.setdefault(user, CachedUser({}, until)).until = until
             try:
-                self._read([user], await self._ask([user]))
+                self._read([user], await self._fetch([user]))
             except RedisError as error:
-                self._away(Failure(error))
+                self._log_unavailable(Failure(error))
         return identity
 
     def writes(self, realm: str) -> bool:
@@ -154,7 +154,7 @@ class RedisUserDirectory:
     async def stored(self, user: str) -> dict[str, str]:
         """Return the channels and roles in the user's hash. Raises ``Unavailable``."""
         try:
-            (hashed,) = await self._ask([user])
+            (hashed,) = await self._fetch([user])
         except RedisError as error:
             raise Unavailable(f"cannot read the user's channels from Redis: {error}") from None
         if not isinstance(hashed, list):
@@ -164,44 +164,46 @@ class RedisUserDirectory:
     async def _command(self, name: str, user: str, *words: str) -> None:
         key = f"{self._config.join_prefix}:{user}"
         try:
-            await self._client.ask(key, name, key, *words)
+            await self._client.execute(key, name, key, *words)
         except RedisError as error:
             raise Unavailable(f"cannot store the user's channels in Redis: {error}") from None
 
-    def _ask(self, users: Sequence[str]) -> Any:
+    def _fetch(self, users: Sequence[str]) -> Any:
         keys = [f"{self._config.join_prefix}:{user}" for user in users]
-        return self._client.ask(keys[0], "EVAL", READ, len(keys), *keys)
+        return self._client.execute(keys[0], "EVAL", READ, len(keys), *keys)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Poll the next batch of users. The batch is large enough that every user is polled once per ``follow_s``."""
         now = self._clock.seconds()
         part = len(self._known) * POLL_INTERVAL_S / self._config.follow_s + 1
         if not self._next:
             self._next = list(self._known)
-        there = []
+        batch = []
         for _ in range(min(int(part), len(self._next))):
             user = self._next.pop()
             known = self._known.get(user)
             if known is None:
                 continue
             if self._online(user) or known.until > now:
-                there.append(user)
+                batch.append(user)
             else:
-                self._take(user, {})
+                self._update_memberships(user, {})
                 del self._known[user]
         step = STEP if self._client.cluster is None else 1  # in a cluster, a command cannot read keys of several slots
-        for at in range(0, len(there), step):
-            users = there[at : at + step]
-            self._ask(users).addCallback(lambda found, users=users: self._read(users, found)).addErrback(self._away)
+        for at in range(0, len(batch), step):
+            users = batch[at : at + step]
+            self._fetch(users).addCallback(lambda found, users=users: self._read(users, found)).addErrback(
+                self._log_unavailable
+            )
 
     def _read(self, users: Sequence[str], found: Sequence[Any]) -> None:
         for user, hashed in zip(users, found, strict=True):
             if not isinstance(hashed, list):
-                self._wrong(user, hashed)
+                self._log_invalid(user, hashed)
                 continue
-            self._take(user, _roles(hashed))
+            self._update_memberships(user, _roles(hashed))
 
-    def _take(self, user: str, channels: dict[str, str]) -> None:
+    def _update_memberships(self, user: str, channels: dict[str, str]) -> None:
         """Update the user's memberships to match ``channels``. Memberships that did not come from Redis are kept."""
         known = self._known.get(user)
         if known is None or known.channels == channels:
@@ -215,14 +217,14 @@ class RedisUserDirectory:
                 try:
                     self._memberships.join(realm, user, name, role)
                 except RelayError as error:
-                    self._wrong(user, error)
+                    self._log_invalid(user, error)
 
-    def _wrong(self, user: str, error: object) -> None:
+    def _log_invalid(self, user: str, error: object) -> None:
         if self._log_throttle.due("wrong") is not None:
             key = f"{self._config.join_prefix}:{user}"
             log.error("redis, {key}: {error}", key=key, error=error)
 
-    def _away(self, failure: Failure) -> None:
+    def _log_unavailable(self, failure: Failure) -> None:
         if self._log_throttle.due("away") is not None:
             log.warn("cannot refresh users' channels from redis: {error}", error=failure.getErrorMessage())
 

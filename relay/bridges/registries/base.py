@@ -93,7 +93,7 @@ class RecordCatalog(ServiceCatalog, Protocol):
     async def records(self, service: str) -> list[Record]:
         """List the entries of ``service`` that the registry considers alive."""
 
-    async def keep(self, service: str, record: Record) -> None:
+    async def register_record(self, service: str, record: Record) -> None:
         """Register, update or renew ``record`` for ``ttl_s`` seconds.
 
         A node has only one registration, so use either this method or ``register``.
@@ -179,11 +179,11 @@ def instances_in(records: Iterable[Record]) -> list[Instance]:
 
 
 class Poller:
-    """Calls ``step`` repeatedly, waiting ``every_s`` between calls. ``what`` names the activity in log messages."""
+    """Calls ``step`` repeatedly, waiting ``every_s`` between calls. ``description`` names it in log messages."""
 
-    def __init__(self, what: str, step: Callable[[], Awaitable[object]], every_s: float, clock: Any) -> None:
+    def __init__(self, description: str, step: Callable[[], Awaitable[object]], every_s: float, clock: Any) -> None:
         # ``clock`` provides IReactorTime.
-        self._what = what
+        self._description = description
         self._step = step
         self._every_s = every_s
         self._clock = clock
@@ -203,21 +203,21 @@ class Poller:
             self._running.cancel()
 
     async def _run(self) -> None:
-        said = False
+        logged = False
         while not self._stopped:
             try:
                 await self._step()
             except Unavailable as error:
                 if not self._stopped and self._log_throttle.due("") is not None:
-                    said = True
-                    log.warn("{what} failed and will be retried: {error}", what=self._what, error=str(error))
+                    logged = True
+                    log.warn("{what} failed and will be retried: {error}", what=self._description, error=str(error))
             except CancelledError:
                 raise
             except Exception:  # noqa: BLE001 - a bug in one step must not stop the polling
-                log.failure("unexpected error while {what}", what=self._what)
+                log.failure("unexpected error while {what}", what=self._description)
             else:
-                if said:
-                    said = False
-                    log.info("{what} works again", what=self._what)
+                if logged:
+                    logged = False
+                    log.info("{what} works again", what=self._description)
             if not self._stopped:
                 await deferLater(self._clock, self._every_s)

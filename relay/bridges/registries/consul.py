@@ -23,7 +23,7 @@ NOT_FOUND: Final = 404
 UNKNOWN_CHECK: Final = (404, 500)
 """The HTTP statuses that mean that the agent no longer knows the service. Versions before Consul 1.11 return 500."""
 CONSUL_WEIGHT_MAX: Final = 65_535
-GONE_AFTER: Final = "1m"
+DEREGISTER_AFTER: Final = "1m"
 """How long a failing service stays registered. This is Consul's minimum."""
 
 
@@ -61,7 +61,7 @@ class Consul:
         self._closed = closed
         self._headers = {b"X-Consul-Token": str(section.token).encode()} if section.token else {}
         self._id = ""
-        self._kept: Record | None = None
+        self._registered: Record | None = None
         self._filtered: set[str] = set()
         """The services for which Consul's ACLs hid some instances. This is tracked to log each service only once."""
 
@@ -71,7 +71,7 @@ class Consul:
 
     async def records(self, service: str) -> list[Record]:
         """List the instances of ``service`` whose checks pass, with their metadata."""
-        answer = await self._servers.ask(b"GET", f"/v1/health/service/{service}?passing=true", self._headers)
+        answer = await self._servers.request(b"GET", f"/v1/health/service/{service}?passing=true", self._headers)
         if answer.headers.getRawHeaders("X-Consul-Results-Filtered-By-ACLs") != ["true"]:
             self._filtered.discard(service)
         elif service not in self._filtered:
@@ -85,35 +85,39 @@ class Consul:
 
     async def register(self, service: str, instance: Instance) -> None:
         """Renew the instance's check, or register the instance if the agent does not know it."""
-        await self.keep(service, record_of(instance))
+        await self.register_record(service, record_of(instance))
 
-    async def keep(self, service: str, record: Record) -> None:
+    async def register_record(self, service: str, record: Record) -> None:
         """Renew the check, or register ``record`` if it has changed or the agent does not know it."""
-        ask = self._servers.ask
-        if self._id and record == self._kept:
+        request = self._servers.request
+        if self._id and record == self._registered:
             path = f"/v1/agent/check/pass/service:{self._id}"
-            if (await ask(b"PUT", path, self._headers, also=UNKNOWN_CHECK)).status not in UNKNOWN_CHECK:
+            if (await request(b"PUT", path, self._headers, allowed_statuses=UNKNOWN_CHECK)).status not in UNKNOWN_CHECK:
                 return
         host, port = host_and_port(record.address)
         name = f"{service}-{host}-{port}"
-        check = {"TTL": f"{self._section.ttl_s:g}s", "Status": "passing", "DeregisterCriticalServiceAfter": GONE_AFTER}
+        check = {
+            "TTL": f"{self._section.ttl_s:g}s",
+            "Status": "passing",
+            "DeregisterCriticalServiceAfter": DEREGISTER_AFTER,
+        }
         # Consul rejects a passing weight of 0, so such an instance is marked as draining instead.
         meta = record.metadata if record.weight else record.metadata | {"draining": "true"}
         weights = {"Passing": max(1, min(record.weight, CONSUL_WEIGHT_MAX)), "Warning": 1}
         entry = {"ID": name, "Name": service, "Address": host, "Port": port, "Meta": meta, "Weights": weights}
-        await ask(b"PUT", "/v1/agent/service/register", self._headers, entry | {"Check": check})
-        self._id, self._kept = name, record
+        await request(b"PUT", "/v1/agent/service/register", self._headers, entry | {"Check": check})
+        self._id, self._registered = name, record
 
     async def withdraw(self) -> None:
         """Deregister this node's instance, if it is registered."""
         name, self._id = self._id, ""
         if name:
-            await self._servers.ask(b"PUT", f"/v1/agent/service/deregister/{name}", self._headers)
+            await self._servers.request(b"PUT", f"/v1/agent/service/deregister/{name}", self._headers)
 
     async def read(self, key: str) -> bytes | None:
         """Return the value of ``key``, or None if it does not exist."""
         path = f"/v1/kv/{quote(key.lstrip('/'))}?raw=true"
-        answer = await self._servers.ask(b"GET", path, self._headers, also=(NOT_FOUND,))
+        answer = await self._servers.request(b"GET", path, self._headers, allowed_statuses=(NOT_FOUND,))
         return None if answer.status == NOT_FOUND else answer.body
 
     async def close(self) -> None:

@@ -58,7 +58,7 @@ class Etcd:
         self._closed = closed
         self._token = b""
         self._lease = ""
-        self._kept = b""
+        self._registered = b""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the instances of ``service``, skipping invalid entries."""
@@ -67,25 +67,25 @@ class Etcd:
     async def records(self, service: str) -> list[Record]:
         """Return the raw values registered under ``service``."""
         start = f"{self._section.prefix}/{service}/".encode()
-        asked = {"key": start, "range_end": start[:-1] + b"0", "limit": self._section.instances_max}
-        found = await self._call("kv/range", asked, _Range)
+        request = {"key": start, "range_end": start[:-1] + b"0", "limit": self._section.instances_max}
+        found = await self._call("kv/range", request, _Range)
         return [Record(value=pair.value) for pair in found.kvs]
 
     async def register(self, service: str, instance: Instance) -> None:
         """Register ``instance``, or renew its lease."""
-        await self.keep(service, record_of(instance))
+        await self.register_record(service, record_of(instance))
 
-    async def keep(self, service: str, record: Record) -> None:
+    async def register_record(self, service: str, record: Record) -> None:
         """Register the value of ``record`` under ``service`` and its ID, or renew its lease."""
         lease, value = self._lease, record.value
         if not (lease and (await self._call("lease/keepalive", {"ID": lease}, _KeepAlive)).result.ttl):
             self._lease = ""
             lease = (await self._call("lease/grant", {"TTL": math.ceil(self._section.ttl_s)}, _Lease)).id
-        elif value == self._kept:
+        elif value == self._registered:
             return
         key = f"{self._section.prefix}/{service}/{record.id}".encode()
         await self._call("kv/put", {"key": key, "value": value, "lease": lease}, object)
-        self._lease, self._kept = lease, value
+        self._lease, self._registered = lease, value
 
     async def withdraw(self) -> None:
         """Revoke the lease, which deletes this node's key."""
@@ -103,15 +103,15 @@ class Etcd:
         if self._closed is not None:
             await self._closed()
 
-    async def _call(self, method: str, asked: object, shape: type[T]) -> T:
+    async def _call(self, method: str, request: object, response_type: type[T]) -> T:
         section = self._section
         if section.username and not self._token:
             login = {"name": section.username, "password": str(section.password)}
-            answer = await self._servers.ask(b"POST", "/v3/auth/authenticate", {}, login)
+            answer = await self._servers.request(b"POST", "/v3/auth/authenticate", {}, login)
             self._token = decoded(answer, _Token).token.encode()
         headers = {b"Authorization": self._token} if self._token else {}
         try:
-            return decoded(await self._servers.ask(b"POST", f"/v3/{method}", headers, asked), shape)
+            return decoded(await self._servers.request(b"POST", f"/v3/{method}", headers, request), response_type)
         except Unavailable:
             self._token = b""  # it may have expired, or be unknown to the next server
             raise

@@ -110,39 +110,44 @@ class RegistryServers:
         self._urls = [each.rstrip("/") for each in urls]
         self._send = send
 
-    async def ask(
-        self, method: bytes, path: str, headers: dict[bytes, bytes], body: object = None, also: Sequence[int] = ()
+    async def request(
+        self,
+        method: bytes,
+        path: str,
+        headers: dict[bytes, bytes],
+        body: object = None,
+        allowed_statuses: Sequence[int] = (),
     ) -> FetchResponse:
         """Send ``body``, as JSON unless it is bytes, and return the response.
 
-        Raises ``Unavailable`` unless the status is 200 or is listed in ``also``.
+        Raises ``Unavailable`` unless the status is 200 or is listed in ``allowed_statuses``.
         """
         url = self._urls[0]
         content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
         try:
             answer = await self._send(method, url + path, headers, content)
         except FetchFailed as error:
-            why = _why(error)
+            reason = _describe_error(error)
         else:
-            if not answer.problem and answer.status in (200, *also):
+            if not answer.problem and answer.status in (200, *allowed_statuses):
                 return answer
-            said = answer.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
-            why = answer.problem or f"status {answer.status}, {said!r}"
+            error_body = answer.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
+            reason = answer.problem or f"status {answer.status}, {error_body!r}"
         if self._urls[0] == url:
             self._urls.append(self._urls.pop(0))
-        raise Unavailable(f"{url}: {why}")
+        raise Unavailable(f"{url}: {reason}")
 
 
-def _why(error: FetchFailed) -> str:
+def _describe_error(error: FetchFailed) -> str:
     """Describe a failed request, unwrapping the exception that Twisted puts around the cause."""
     causes = [each.value for each in getattr(error.__cause__, "reasons", ())] or [error.__cause__ or error]
     late = isinstance(causes[0], defer.CancelledError | defer.TimeoutError | ConnectingCancelledError)
     return "no answer within registry.timeout_s" if late else str(causes[0]) or type(causes[0]).__name__
 
 
-def decoded(answer: FetchResponse, shape: type[T]) -> T:
-    """Decode a JSON response as ``shape``. Raises ``Unavailable`` if it does not match."""
+def decoded(answer: FetchResponse, response_type: type[T]) -> T:
+    """Decode a JSON response as ``response_type``. Raises ``Unavailable`` if it does not match."""
     try:
-        return msgspec.json.decode(answer.body, type=shape)
+        return msgspec.json.decode(answer.body, type=response_type)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise Unavailable(f"the registry's answer cannot be read ({error}); is registry.kind right?") from None

@@ -79,7 +79,7 @@ class Kubernetes:
         token = str(self._section.token) or self._of_pod("token")  # read each time, because it is rotated
         path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
         query = f"?labelSelector=kubernetes.io%2Fservice-name%3D{service}"
-        answer = await self._servers.ask(b"GET", path + query, {b"Authorization": f"Bearer {token}".encode()})
+        answer = await self._servers.request(b"GET", path + query, {b"Authorization": f"Bearer {token}".encode()})
         found: list[tuple[int, str, Instance]] = []
         for each in decoded(answer, _Slices).items:
             port = next((port.port for port in each.ports or () if not port_name or port.name == port_name), 0)

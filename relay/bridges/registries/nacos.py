@@ -46,7 +46,7 @@ class _Hosts(msgspec.Struct):
     hosts: list[_Host]
 
 
-class _Beat(msgspec.Struct):
+class _HeartbeatResponse(msgspec.Struct):
     code: int
 
 
@@ -68,7 +68,7 @@ class Nacos:
         self._closed = closed
         self._group = section.group or DEFAULT_GROUP
         self._token = ""
-        self._kept: tuple[str, Record] | None = None
+        self._registered: tuple[str, Record] | None = None
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the healthy, enabled instances of ``service``."""
@@ -85,14 +85,14 @@ class Nacos:
 
     async def register(self, service: str, instance: Instance) -> None:
         """Register ``instance``, or send its heartbeat."""
-        await self.keep(service, record_of(instance))
+        await self.register_record(service, record_of(instance))
 
-    async def keep(self, service: str, record: Record) -> None:
+    async def register_record(self, service: str, record: Record) -> None:
         """Send a heartbeat, and register ``record`` if it has changed or the server does not know it."""
         identity = self._identity(service, record)
-        if self._kept == (service, record):
-            beat = decoded(await self._call(b"PUT", f"{INSTANCE}/beat", identity), _Beat)
-            if beat.code != UNKNOWN_INSTANCE:
+        if self._registered == (service, record):
+            heartbeat = decoded(await self._call(b"PUT", f"{INSTANCE}/beat", identity), _HeartbeatResponse)
+            if heartbeat.code != UNKNOWN_INSTANCE:
                 return
         ttl_ms = round(self._section.ttl_s * 1000)
         metadata = record.metadata | {
@@ -102,18 +102,18 @@ class Nacos:
         }
         details = {"weight": min(record.weight, NACOS_WEIGHT_MAX), "metadata": msgspec.json.encode(metadata)}
         await self._call(b"POST", INSTANCE, identity | details)
-        self._kept = (service, record)
+        self._registered = (service, record)
 
     async def withdraw(self) -> None:
         """Deregister this node's instance, if it is registered."""
-        kept, self._kept = self._kept, None
-        if kept is not None:
-            await self._call(b"DELETE", INSTANCE, self._identity(*kept))
+        registered, self._registered = self._registered, None
+        if registered is not None:
+            await self._call(b"DELETE", INSTANCE, self._identity(*registered))
 
     async def read(self, key: str) -> bytes | None:
         """Return the configuration with the data ID ``key``, or None if it does not exist."""
         query = {"dataId": key, "group": self._group, "tenant": self._section.namespace}
-        answer = await self._call(b"GET", "/v1/cs/configs", query, also=(NOT_FOUND,))
+        answer = await self._call(b"GET", "/v1/cs/configs", query, allowed_statuses=(NOT_FOUND,))
         return None if answer.status == NOT_FOUND else answer.body
 
     async def close(self) -> None:
@@ -130,25 +130,29 @@ class Nacos:
         return self._service(service) | {"ip": host, "port": port, "clusterName": cluster, "ephemeral": "true"}
 
     async def _call(
-        self, method: bytes, path: str, parameters: Mapping[str, object], also: Sequence[int] = ()
+        self, method: bytes, path: str, parameters: Mapping[str, object], allowed_statuses: Sequence[int] = ()
     ) -> FetchResponse:
         section = self._section
         if section.username and not self._token:
             login = {"username": section.username, "password": str(section.password)}
             self._token = decoded(await self._request(b"POST", "/v1/auth/users/login", login), _Token).access_token
         try:
-            return await self._request(method, path, parameters, also)
+            return await self._request(method, path, parameters, allowed_statuses)
         except Unavailable:
             self._token = ""  # it may have expired
             raise
 
     async def _request(
-        self, method: bytes, path: str, parameters: Mapping[str, object], also: Sequence[int] = ()
+        self, method: bytes, path: str, parameters: Mapping[str, object], allowed_statuses: Sequence[int] = ()
     ) -> FetchResponse:
         token = {"accessToken": self._token} if self._token else {}
         if method != b"POST":
-            return await self._servers.ask(method, f"{path}?{urlencode({**parameters, **token})}", {}, also=also)
+            return await self._servers.request(
+                method, f"{path}?{urlencode({**parameters, **token})}", {}, allowed_statuses=allowed_statuses
+            )
         # Metadata can exceed the server's limit on the length of a URL, and passwords must stay out of access logs.
-        form = {b"Content-Type": b"application/x-www-form-urlencoded"}
+        form_headers = {b"Content-Type": b"application/x-www-form-urlencoded"}
         target = f"{path}?{urlencode(token)}" if token else path
-        return await self._servers.ask(method, target, form, urlencode(parameters).encode(), also)
+        return await self._servers.request(
+            method, target, form_headers, urlencode(parameters).encode(), allowed_statuses
+        )

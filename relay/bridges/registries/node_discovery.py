@@ -42,7 +42,7 @@ class CatalogNodeDiscovery:
     def start(self, port: int, found: Callable[[Iterable[str]], object]) -> None:
         """Poll for node addresses, passing them to ``found``. Also register this node, unless ``port`` is 0."""
         section = self._section
-        self._loops = [Poller("looking for nodes", partial(self._look, found), section.look_s, self._reactor)]
+        self._loops = [Poller("looking for nodes", partial(self._poll, found), section.look_s, self._reactor)]
         if port:
             every_s = section.ttl_s / RENEWALS
             self._loops.append(Poller("registering this node", partial(self._register, port), every_s, self._reactor))
@@ -54,7 +54,7 @@ class CatalogNodeDiscovery:
         for each in self._loops:
             each.stop()
 
-    async def _look(self, found: Callable[[Iterable[str]], object]) -> None:
+    async def _poll(self, found: Callable[[Iterable[str]], object]) -> None:
         instances = await self._catalog.instances(self._service, self._section.port_name)
         found([each.address for each in instances[: self._section.instances_max]])
 

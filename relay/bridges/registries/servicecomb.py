@@ -97,9 +97,9 @@ class ServiceComb:
 
     async def register(self, service: str, instance: Instance) -> None:
         """Register ``instance``, or send its heartbeat."""
-        await self.keep(service, record_of(instance))
+        await self.register_record(service, record_of(instance))
 
-    async def keep(self, service: str, record: Record) -> None:
+    async def register_record(self, service: str, record: Record) -> None:
         """Send a heartbeat, and update any properties that changed.
 
         Register ``record`` if the server does not know it.
@@ -140,7 +140,7 @@ class ServiceComb:
 
     async def _if_exists(self, method: bytes, path: str) -> FetchResponse | None:
         """Make a request, and return None if its microservice or instance does not exist."""
-        answer = await self._call(method, path, also=(BAD_REQUEST,))
+        answer = await self._call(method, path, allowed_statuses=(BAD_REQUEST,))
         if answer.status != BAD_REQUEST:
             return answer
         error = decoded(answer, _Error)
@@ -148,17 +148,19 @@ class ServiceComb:
             raise Unavailable(f"ServiceComb: error {error.error_code}, {error.detail or error.error_message!r}")
         return None
 
-    async def _call(self, method: bytes, path: str, body: object = None, also: Sequence[int] = ()) -> FetchResponse:
+    async def _call(
+        self, method: bytes, path: str, body: object = None, allowed_statuses: Sequence[int] = ()
+    ) -> FetchResponse:
         section = self._section
         headers = {b"X-Domain-Name": DEFAULT.encode(), b"Content-Type": b"application/json"}
         if section.username and not self._token:
             login = {"name": section.username, "password": str(section.password)}
-            self._token = decoded(await self._servers.ask(b"POST", "/v4/token", headers, login), _Token).token
+            self._token = decoded(await self._servers.request(b"POST", "/v4/token", headers, login), _Token).token
         if self._token:
             headers[b"Authorization"] = f"Bearer {self._token}".encode()
         target = f"/v4/{section.namespace or DEFAULT}/registry{path}"
         try:
-            return await self._servers.ask(method, target, headers, body, also)
+            return await self._servers.request(method, target, headers, body, allowed_statuses)
         except Unavailable:
             self._token = ""  # it may have expired
             raise

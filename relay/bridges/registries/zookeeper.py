@@ -59,18 +59,18 @@ class ZooKeeper:
 
     async def register(self, service: str, instance: Instance) -> None:
         """Create the instance's znode, unless this session already owns it."""
-        await self.keep(service, record_of(instance))
+        await self.register_record(service, record_of(instance))
 
-    async def keep(self, service: str, record: Record) -> None:
+    async def register_record(self, service: str, record: Record) -> None:
         """Create the znode for ``record``. If this session already owns the znode, update its data if necessary."""
         client = await self._ready()
         path = self._path = f"{self._section.prefix}/{service}/{record.id}"
-        value, there = await self._result(client.get_async(path)) or (b"", None)
-        if there is not None and there.ephemeralOwner == (client.client_id or (0,))[0]:
+        value, stat = await self._result(client.get_async(path)) or (b"", None)
+        if stat is not None and stat.ephemeralOwner == (client.client_id or (0,))[0]:
             if value != record.value:
                 await self._result(client.set_async(path, record.value))
             return
-        if there is not None:  # left by an earlier process whose session has not expired yet
+        if stat is not None:  # left by an earlier process whose session has not expired yet
             await self._result(client.delete_async(path))
         await self._result(client.ensure_path_async(path.rpartition("/")[0]))
         await self._result(client.create_async(path, record.value, acl=self._acl, ephemeral=True))
@@ -103,16 +103,16 @@ class ZooKeeper:
             raise Unavailable(f"no connection to ZooKeeper at {', '.join(self._section.addresses)}")
         return self._client
 
-    def _result(self, asked: Any) -> Deferred[Any]:
+    def _result(self, async_result: Any) -> Deferred[Any]:
         waiting: Deferred[Any] = Deferred()
 
-        def tell() -> None:
+        def complete() -> None:
             if not waiting.called:
-                waiting.callback(asked.value if asked.successful() else Failure(asked.exception))
+                waiting.callback(async_result.value if async_result.successful() else Failure(async_result.exception))
 
         def failed(failure: Failure) -> None:
             if failure.trap(NoNodeError, KazooException, TimeoutError) is not NoNodeError:
                 raise Unavailable(f"ZooKeeper: {type(failure.value).__name__}")
 
-        asked.rawlink(lambda _: self._reactor.callFromThread(tell))
+        async_result.rawlink(lambda _: self._reactor.callFromThread(complete))
         return waiting.addTimeout(self._section.timeout_s, self._reactor).addErrback(failed)

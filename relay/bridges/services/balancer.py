@@ -16,10 +16,10 @@ from relay.bridges.registries.base import Instance
 
 @attrs.define(eq=False)
 class InstanceState:
-    """An instance with its health (``well``) and its current weight in the round robin (``credit``)."""
+    """An instance with its health (``healthy``) and its current weight in the round robin (``credit``)."""
 
     instance: Instance
-    well: bool
+    healthy: bool
     credit: int = 0
 
 
@@ -35,13 +35,13 @@ class InstanceBalancer:
         """Replace the set of instances. New ones start out as unhealthy."""
         before, self.known = self.known, {}
         for each in instances:
-            known = self.known[each.address] = before.get(each.address) or InstanceState(each, well=False)
+            known = self.known[each.address] = before.get(each.address) or InstanceState(each, healthy=False)
             known.instance = each
 
     def usable(self) -> list[InstanceState]:
         """Return the instances that may receive calls."""
-        well = (each for each in self.known.values() if each.well)
-        return [each for each in well if each.instance.weight and not each.instance.draining]
+        healthy = (each for each in self.known.values() if each.healthy)
+        return [each for each in healthy if each.instance.weight and not each.instance.draining]
 
     def choose(self, tried: Container[InstanceState] = ()) -> InstanceState | None:
         """Return the next instance that is not in ``tried``, or None if there is none."""
@@ -49,11 +49,11 @@ class InstanceBalancer:
         near = [each for each in usable if self._region and each.instance.region == self._region]
         # Zones in different regions may share a name. Kubernetes reports only the zone.
         zones = [each for each in usable if not self._region or each.instance.region in ("", self._region)]
-        among = [each for each in zones if self._zone and each.instance.zone == self._zone] or near or usable
-        if not among:
+        candidates = [each for each in zones if self._zone and each.instance.zone == self._zone] or near or usable
+        if not candidates:
             return None
-        for each in among:
+        for each in candidates:
             each.credit += each.instance.weight
-        chosen = max(among, key=lambda each: each.credit)
-        chosen.credit -= sum(each.instance.weight for each in among)
+        chosen = max(candidates, key=lambda each: each.credit)
+        chosen.credit -= sum(each.instance.weight for each in candidates)
         return chosen

@@ -43,12 +43,12 @@ SERVING: Final = b"\x08\x01"
 """An encoded ``grpc.health.v1.HealthCheckResponse`` with the status SERVING."""
 STREAM_ID_MAX: Final = 2**30
 """The stream ID after which a connection is not used for new calls. It is half of the protocol's maximum."""
-AGAIN_S: Final = 0.01
+RETRY_S: Final = 0.01
 """Initial delay before retrying an unprocessed call. It doubles each time, within the call's timeout."""
 TEMPORARY: Final = (status.UNAVAILABLE, status.RESOURCE_EXHAUSTED)
 
 
-class _NotBegun(InstanceUnreachable):
+class _NotProcessed(InstanceUnreachable):
     """The instance is up but did not process the call. A retry may succeed."""
 
 
@@ -58,8 +58,8 @@ class _Call:
     unsent: memoryview
     done: Deferred[bytes]
     stream: int = 0
-    said: dict[bytes, bytes] = attrs.field(factory=dict)
-    held: bytearray = attrs.field(factory=bytearray)
+    response_headers: dict[bytes, bytes] = attrs.field(factory=dict)
+    response_body: bytearray = attrs.field(factory=bytearray)
 
 
 class _Draining(H2ConnectionStateMachine):
@@ -85,7 +85,7 @@ class _Connection(Protocol):
         self._bytes_max = bytes_max
         self._engine = H2Connection()
         self._engine.state_machine = _Draining()
-        self._begun = False
+        self._ready = False
         self._waiting: list[_Call] = []
         self._calls: dict[int, _Call] = {}
 
@@ -101,13 +101,13 @@ class _Connection(Protocol):
         self.ending = True
         self._flush()
 
-    def lose(self, why: str) -> None:
+    def lose(self, reason: str) -> None:
         """Fail all calls and close the connection."""
         self.ending = True
         calls, self._waiting, self._calls = [*self._waiting, *self._calls.values()], [], {}
         for call in calls:
             call.done.errback(
-                errors.ProviderLost("the service has not answered") if call.stream else InstanceUnreachable(why)
+                errors.ProviderLost("the service has not answered") if call.stream else InstanceUnreachable(reason)
             )
         self._flush()
 
@@ -126,7 +126,7 @@ class _Connection(Protocol):
             self.lose(f"it does not speak HTTP/2: {error}")
             return
         for event in happened:
-            self._take(event)
+            self._handle_event(event)
         self._flush()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -134,34 +134,36 @@ class _Connection(Protocol):
         self.transport = None
         self.lose(reason.getErrorMessage())
 
-    def _take(self, event: events.Event) -> None:
+    def _handle_event(self, event: events.Event) -> None:
         call = self._calls.get(getattr(event, "stream_id", 0))
         if isinstance(event, events.RemoteSettingsChanged):
-            self._begun = True
+            self._ready = True
         elif isinstance(event, events.ConnectionTerminated):
-            self._go_away(event.last_stream_id or 0)
+            self._handle_goaway(event.last_stream_id or 0)
         elif isinstance(event, events.DataReceived):
             self._engine.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             if call is not None:
-                call.held += event.data
-                if len(call.held) > PREFIX.size + self._bytes_max:
+                call.response_body += event.data
+                if len(call.response_body) > PREFIX.size + self._bytes_max:
                     self._cancel(call)
                     call.done.errback(errors.ProviderLost(f"the answer has more than {self._bytes_max} bytes"))
         elif call is None:
             return
         elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
-            call.said |= dict(event.headers)
+            call.response_headers |= dict(event.headers)
         elif isinstance(event, events.StreamEnded):
             self._cancel(call)  # the server may respond before the request is fully sent
             defer.execute(_message_of, call, self._bytes_max).chainDeferred(call.done)
         elif isinstance(event, events.StreamReset):
             del self._calls[call.stream]
-            begun = event.error_code != ErrorCodes.REFUSED_STREAM
+            processed = event.error_code != ErrorCodes.REFUSED_STREAM
             call.done.errback(
-                errors.ProviderLost("the service reset the call") if begun else _NotBegun("it refused the stream")
+                errors.ProviderLost("the service reset the call")
+                if processed
+                else _NotProcessed("it refused the stream")
             )
 
-    def _go_away(self, last: int) -> None:
+    def _handle_goaway(self, last: int) -> None:
         """Handle a GOAWAY.
 
         The server will still answer the streams with IDs up to ``last``. Calls on later streams fail, and can be
@@ -171,7 +173,7 @@ class _Connection(Protocol):
         left, self._waiting = self._waiting, []
         left += [self._calls.pop(stream) for stream in list(self._calls) if stream > last]
         for call in left:
-            call.done.errback(_NotBegun("it is going away"))
+            call.done.errback(_NotProcessed("it is going away"))
 
     def _cancel(self, call: _Call) -> None:
         if call in self._waiting:
@@ -195,8 +197,8 @@ class _Connection(Protocol):
 
     def _send(self) -> None:
         engine = self._engine
-        most = engine.remote_settings.max_concurrent_streams
-        while self._begun and self._waiting and engine.open_outbound_streams < most:
+        limit = engine.remote_settings.max_concurrent_streams
+        while self._ready and self._waiting and engine.open_outbound_streams < limit:
             call = self._waiting.pop(0)
             call.stream = engine.get_next_available_stream_id()
             self._calls[call.stream] = call
@@ -214,15 +216,15 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
 
     Raises ``RelayError`` if the call failed. The gRPC status N becomes the application error code 1000 + N.
     """
-    said = call.said.get(b"grpc-status", b"")
-    if not said.isdigit() or len(said) > 2:
+    grpc_status = call.response_headers.get(b"grpc-status", b"")
+    if not grpc_status.isdigit() or len(grpc_status) > 2:
         raise errors.ProviderLost("the service's response has no gRPC status")
-    if code := int(said):
-        text = unquote(call.said.get(b"grpc-message", b"")[: status.SENTENCE_BYTES_MAX].decode("latin-1"))
+    if code := int(grpc_status):
+        text = unquote(call.response_headers.get(b"grpc-message", b"")[: status.SENTENCE_BYTES_MAX].decode("latin-1"))
         number = errors.APPLICATION_CODE_MIN + code
         raise errors.ApplicationError(text or f"status {code}", app_code=number, temporary=code in TEMPORARY)
     try:
-        (message,) = taken(call.held, bytes_max)
+        (message,) = taken(call.response_body, bytes_max)
     except (errors.RemoteProtocolError, ValueError):
         raise errors.ProviderLost("the service did not return exactly one uncompressed message") from None
     return message
@@ -241,41 +243,41 @@ class GrpcServiceClient:
         """Call the gRPC method ``path``, and return the response body and its codec."""
         if message.body and message.codec not in (kinds.PROTOBUF, kinds.RAW):
             raise errors.BadBody(f"{message.name} is a gRPC method: the body must be protobuf or raw bytes")
-        return await self._ask(address, path, headers, bytes(message.body)), kinds.PROTOBUF
+        return await self._request(address, path, headers, bytes(message.body)), kinds.PROTOBUF
 
-    async def well(self, address: str, path: str) -> bool:
+    async def is_healthy(self, address: str, path: str) -> bool:
         """Check the server's overall health with the gRPC health checking protocol."""
         try:
-            return await self._ask(address, path, {}, b"") == SERVING
+            return await self._request(address, path, {}, b"") == SERVING
         except (InstanceUnreachable, errors.RelayError):
             return False
 
-    def keep(self, addresses: Container[str]) -> None:
+    def retain(self, addresses: Container[str]) -> None:
         """Gracefully close the connections to all instances not in ``addresses``."""
         for address in [each for each in self._connections if each not in addresses]:
             self._connections.pop(address).end()
 
     async def close(self) -> None:
         """Gracefully close all connections."""
-        self.keep(())
+        self.retain(())
 
-    async def _ask(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
+    async def _request(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
         """Make a call, retrying with backoff while the server declines to process it.
 
         A healthy server may decline a call for two reasons. First, it may still be counting a finished call against its
         limit on concurrent streams, because a handler can keep running after it has sent its response. Second, it may
         be replacing the connection, as many servers do periodically.
         """
-        backoff = Backoff(AGAIN_S)
+        backoff = Backoff(RETRY_S)
         while True:
             try:
-                return await self._ask_once(address, path, more, body)
-            except _NotBegun:
+                return await self._request_once(address, path, more, body)
+            except _NotProcessed:
                 if 2 * backoff.delay_s > self._service.timeout_s:
                     raise
             await deferLater(self._reactor, backoff.next_s())
 
-    async def _ask_once(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
+    async def _request_once(self, address: str, path: str, more: dict[bytes, bytes], body: bytes) -> bytes:
         service = self._service
         headers = [
             (b":method", b"POST"), (b":scheme", b"https" if service.tls else b"http"), (b":path", path.encode()),
@@ -286,11 +288,11 @@ class GrpcServiceClient:
         fresh = connection is None or connection.ending
         if connection is None or fresh:
             connection = self._connections[address] = _Connection(service.reply_bytes_max)
-        asked = connection.call(headers, body).addTimeout(service.timeout_s, self._reactor)
+        response = connection.call(headers, body).addTimeout(service.timeout_s, self._reactor)
         if fresh:
             self._connect(address, connection)
         try:
-            return await asked
+            return await response
         except defer.TimeoutError:
             connection.end()  # the connection may have died silently
             raise errors.ProviderLost("the service has not answered in time") from None

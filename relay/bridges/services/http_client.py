@@ -50,9 +50,9 @@ class HttpServiceClient:
                 raise errors.ProviderLost("the service did not accept the connection in time") from None
             raise errors.ProviderLost("the service has not answered") from None
         if not 200 <= answer.status < 300:
-            said = answer.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
+            error_body = answer.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
             raise errors.ApplicationError(
-                said or f"status {answer.status}", app_code=errors.APPLICATION_CODE_MIN + answer.status,
+                error_body or f"status {answer.status}", app_code=errors.APPLICATION_CODE_MIN + answer.status,
                 temporary=answer.status in TEMPORARY,
             )  # fmt: skip
         if answer.problem:
@@ -61,7 +61,7 @@ class HttpServiceClient:
         codec = kinds.JSON if media.endswith(b"+json") else _CODECS.get(media, kinds.RAW)
         return answer.body, codec if answer.body else kinds.RAW
 
-    async def well(self, address: str, path: str) -> bool:
+    async def is_healthy(self, address: str, path: str) -> bool:
         """Return whether a GET of ``path`` has a 2xx status."""
         try:
             answer = await self._client.send(b"GET", f"{self._scheme}://{address}{path}", {}, None)
@@ -69,7 +69,7 @@ class HttpServiceClient:
             return False
         return 200 <= answer.status < 300
 
-    def keep(self, addresses: Container[str]) -> None:
+    def retain(self, addresses: Container[str]) -> None:
         """Do nothing; idle connections time out on their own."""
 
     async def close(self) -> None:

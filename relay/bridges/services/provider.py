@@ -48,10 +48,10 @@ class ServiceClient(Protocol):
     async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
         """Return the body and codec of the response. Raises ``InstanceUnreachable`` or ``RelayError``."""
 
-    async def well(self, address: str, path: str) -> bool:
+    async def is_healthy(self, address: str, path: str) -> bool:
         """Return whether the instance passes the health check at ``path``."""
 
-    def keep(self, addresses: Container[str]) -> None:
+    def retain(self, addresses: Container[str]) -> None:
         """Keep only the connections to ``addresses``. Other connections may close once their calls have finished."""
 
     async def close(self) -> None:
@@ -78,7 +78,7 @@ class ServiceProvider:
         self._in_flight: set[Deferred[Any]] = set()
         self._shares = FairShare(service.client_percent)
         self._loops = (
-            Poller(f"looking for the service {self.name}", self._look, registry.look_s, clock),
+            Poller(f"looking for the service {self.name}", self._refresh, registry.look_s, clock),
             Poller(f"checking the service {self.name}", self._check_all, registry.look_s, clock),
         )
 
@@ -149,12 +149,12 @@ class ServiceProvider:
 
     # --- discovery and health checks ----------------------------------------------------------------------------------
 
-    async def _look(self) -> None:
+    async def _refresh(self) -> None:
         """Refresh the instances from the registry. If that fails, the current ones stay in use."""
         found = await self._catalog.instances(self.name, self._service.port_name)
         before = set(self.instances.known)
         self.instances.update(found[: self._registry.instances_max])
-        self._calls.keep(self.instances.known)
+        self._calls.retain(self.instances.known)
         await self._check([each for address, each in self.instances.known.items() if address not in before])
 
     async def _check_all(self) -> None:
@@ -165,19 +165,19 @@ class ServiceProvider:
 
         async def check(known: InstanceState) -> None:
             if not path:
-                known.well = True  # without a health check, the next call is the test
+                known.healthy = True  # without a health check, the next call is the test
                 return
-            asked = Deferred.fromCoroutine(self._calls.well(known.instance.address, path))
-            asked.addTimeout(self._registry.timeout_s, self._clock, lambda result, _: result is True)
-            self._mark(known, await asked, f"{path} failed its health check")
+            health_check = Deferred.fromCoroutine(self._calls.is_healthy(known.instance.address, path))
+            health_check.addTimeout(self._registry.timeout_s, self._clock, lambda result, _: result is True)
+            self._mark(known, await health_check, f"{path} failed its health check")
 
         await DeferredList([Deferred.fromCoroutine(check(each)) for each in instances], consumeErrors=True)
 
-    def _mark(self, known: InstanceState, well: bool, why: str) -> None:
-        if known.well and not well:
+    def _mark(self, known: InstanceState, healthy: bool, reason: str) -> None:
+        if known.healthy and not healthy:
             log.warn("service {name}: {at} gets no calls for now: {why}", name=self.name, at=known.instance.address,
-                     why=why)  # fmt: skip
-        known.well = well
+                     why=reason)  # fmt: skip
+        known.healthy = healthy
 
 
 def _headers(session: Session, message: Message) -> dict[bytes, bytes]:
@@ -185,8 +185,8 @@ def _headers(session: Session, message: Message) -> dict[bytes, bytes]:
 
     The realm, user and session are percent-encoded, because they may contain any character.
     """
-    said = {b"relay-realm": session.realm.name, b"relay-user": session.user, b"relay-session": session.id}
-    found = {name: quote(value, safe="@:").encode() for name, value in said.items()}
+    headers = {b"relay-realm": session.realm.name, b"relay-user": session.user, b"relay-session": session.id}
+    found = {name: quote(value, safe="@:").encode() for name, value in headers.items()}
     for name, field in _TRACE:
         value = message.get(field)
         if value and value.isascii() and value.isprintable():

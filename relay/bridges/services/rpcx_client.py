@@ -69,7 +69,7 @@ class RpcxServiceClient:
         parts = _join((service, method, _join(chain(*metadata.items())), bytes(message.body)))
         return await self._request(address, 0, SERIALIZATIONS[message.codec], parts), message.codec
 
-    async def well(self, address: str, path: str) -> bool:
+    async def is_healthy(self, address: str, path: str) -> bool:
         """Return whether the instance answers a heartbeat."""
         try:
             await self._request(address, HEARTBEAT, 0, _join([b""] * 4))
@@ -77,14 +77,14 @@ class RpcxServiceClient:
             return False
         return True
 
-    def keep(self, addresses: Container[str]) -> None:
+    def retain(self, addresses: Container[str]) -> None:
         """Gracefully close the connections to all instances not in ``addresses``."""
         for address in [each for each in self._connections if each not in addresses]:
             self._connections.pop(address).end()
 
     async def close(self) -> None:
         """Gracefully close all connections."""
-        self.keep(())
+        self.retain(())
 
     async def _request(self, address: str, flags: int, serialization: int, parts: bytes) -> bytes:
         service = self._service
@@ -135,7 +135,7 @@ class _Connection(Protocol):
     def call(self, flags: int, serialization: int, parts: bytes) -> Deferred[bytes]:
         """Send a request. The Deferred fires with the response's payload."""
         sequence = self._sequence = self._sequence + 1
-        response = self._pending[sequence] = Deferred[bytes](lambda _: self._forget(sequence))
+        response = self._pending[sequence] = Deferred[bytes](lambda _: self._remove_pending(sequence))
         self._unsent[sequence] = HEADER.pack(MAGIC, 0, flags, serialization, sequence, len(parts)) + parts
         self._flush()
         return response
@@ -221,7 +221,7 @@ class _Connection(Protocol):
         for sequence, response in pending.items():
             response.errback(InstanceUnreachable(if_unsent) if sequence in unsent else errors.ProviderLost(if_sent))
 
-    def _forget(self, sequence: int) -> None:
+    def _remove_pending(self, sequence: int) -> None:
         self._pending.pop(sequence, None)
         self._unsent.pop(sequence, None)
         self._flush()

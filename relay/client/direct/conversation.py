@@ -189,7 +189,7 @@ class ConversationListener:
         self.gone = OneShotEvent(driver.runtime)
         self.error: RelayError | None = None
         self._driver = driver
-        self._form = form
+        self._encoding = form
         self._paths = paths
         self._from = {
             kinds.FROM_USER: invite.user,
@@ -208,7 +208,7 @@ class ConversationListener:
         paths, limit = self._paths(), self._driver.core.options.direct.queue_bytes_max
         if paths.over:
             raise self._closed("not_done")
-        frame = self._form.encode(message)
+        frame = self._encoding.encode(message)
         if len(frame) > paths.node.frame_bytes_max:
             raise FrameTooLarge(f"a conversation's messages are limited to {paths.node.frame_bytes_max} bytes")
         if paths.counted.kept_bytes + len(frame) > limit:
@@ -262,7 +262,7 @@ class ConversationListener:
 
     def frame(self, frame: bytes) -> None:
         """Dispatch an incoming push, call or reply."""
-        message = self._form.decode(frame)
+        message = self._encoding.decode(frame)
         message.fields = {**message.fields, **self._from} if message.fields else self._from
         if message.kind == kinds.PUSH:
             self._driver.callbacks.call(self.pushes.get(message.name) or self.pushes.get("**"), Event(message))
@@ -316,8 +316,8 @@ class ConversationListener:
         return self._driver.runtime.waiter()
 
     def _closed(self, outcome: Outcome) -> ConnectionClosed:
-        why = f": {self.error}" if self.error else ""
-        return ConnectionClosed(f"the conversation has ended{why}", outcome=outcome)
+        reason = f": {self.error}" if self.error else ""
+        return ConnectionClosed(f"the conversation has ended{reason}", outcome=outcome)
 
     async def _answer(self, key: object, pull: Message) -> None:
         try:

@@ -33,10 +33,10 @@ from relay.client.direct.sockets import Sockets
 from relay.client.direct.timers import Timers
 from relay.client.runtime import Runtime
 from relay.errors import RelayError, RemoteProtocolError
-from relay.nat.ice.hole_punch import HolePuncher, PeerCandidates, PunchPlan, Word
+from relay.nat.ice.hole_punch import HolePuncher, PeerCandidates, PunchPlan, PunchSignal
 from relay.nat.ice.nat_detection import TICK_S, Kind, NatDetector, NatProfile, profile_of
 from relay.nat.ice.strategies import Method, methods_for
-from relay.nat.ice.stun import Place
+from relay.nat.ice.stun import HostPort
 from relay.wire.secure import KEY_BYTES, agree, ephemeral_public, expand
 
 ATTEMPT_TICKS_MAX: Final = 1000
@@ -58,7 +58,7 @@ class Signal(msgspec.Struct, frozen=True):
 
     offer: Offer | None = None
     method: Method | None = None
-    word: Word | None = None
+    word: PunchSignal | None = None
 
 
 class PunchSignaling(Protocol):
@@ -72,7 +72,7 @@ class PunchSignaling(Protocol):
     seen: str
     held_bytes_max: int
 
-    async def places(self) -> tuple[list[str], list[Place]]:
+    async def places(self) -> tuple[list[str], list[HostPort]]:
         """Return the node's IP addresses and the addresses of the STUN servers."""
 
     async def method(self, caller: Kind, callee: Kind) -> Method:
@@ -89,14 +89,14 @@ class PunchSockets:
         self._sockets = sockets
         self._owner = owner
 
-    def send(self, socket: int, datagram: bytes, place: Place, life: int) -> None:
+    def send(self, socket: int, datagram: bytes, place: HostPort, life: int) -> None:
         self._sockets.send(socket, datagram, place, life)
 
     def more(self, count: int) -> range:
         """Open ``count`` more sockets and return their numbers."""
         return self._sockets.add(count)
 
-    def say(self, word: Word) -> None:
+    def say(self, word: PunchSignal) -> None:
         """Signal the other client through the node."""
         self._owner.signal({"word": word})
 
@@ -111,16 +111,16 @@ class HolePunchPath:
         self._private = runtime.random_bytes(KEY_BYTES)
         self._sockets = Sockets(runtime, self._receive)
         self._timers = Timers(runtime)
-        self._began = runtime.now()
+        self._started_at = runtime.now()
         self._ticks = 0
-        self._local: tuple[Place, ...] = ()
+        self._local: tuple[HostPort, ...] = ()
         self._nat: NatDetector | None = None
         self._own: Offer | None = None
         self._other: Offer | None = None
         self._method: Method | None = None
         self._puncher: HolePuncher | None = None
         self._link: kcp_link.SecureKcpLink | None = None
-        self._path: tuple[int, Place] | None = None
+        self._path: tuple[int, HostPort] | None = None
         self._is_open = False
         self._silent = 0
         self._resend_at: int | None = None
@@ -144,7 +144,7 @@ class HolePunchPath:
         elif parsed.method is not None and not self._signaling.calling and self._puncher is None:
             self._punch(parsed.method)
         elif parsed.word is not None and self._puncher is not None and self._path is None:
-            self._puncher.told(parsed.word)
+            self._puncher.signal_received(parsed.word)
 
     def write(self, line: Line) -> bool:
         """Buffer a record until the next ``flush``."""
@@ -185,7 +185,7 @@ class HolePunchPath:
             self._timers.after("tick", 0, self._fail)
             return
         self._local = self._sockets.local(hosts)
-        self._nat = NatDetector(servers, lambda *what: self._sockets.send(0, *what), self._runtime.random_bytes)
+        self._nat = NatDetector(servers, lambda *kind: self._sockets.send(0, *kind), self._runtime.random_bytes)
         self._nat.start()
         self._advance()
 
@@ -213,7 +213,7 @@ class HolePunchPath:
         sending, receiving = (expand(secret, b"direct records" + each.key, KEY_BYTES) for each in (own, other))
         self._link = kcp_link.SecureKcpLink(sending, receiving, self._send, self._signaling.held_bytes_max)
         self._method = method
-        plan = PunchPlan(calling, method, self._signaling.seen, self._nat.life)
+        plan = PunchPlan(calling, method, self._signaling.seen, self._nat.ttl)
         outlets = PunchSockets(self._sockets, self._owner)
         self._puncher = HolePuncher(side(own), side(other), plan, outlets, self._runtime.random_bytes)
         self._puncher.start()
@@ -239,11 +239,11 @@ class HolePunchPath:
             self._own = Offer(ephemeral_public(self._private), profile_of(self._nat.seen, self._local), self._local)
             self._owner.signal({"offer": self._own})
         elif puncher is not None and puncher.found is not None and self._signaling.calling and self._path is None:
-            self._choose(puncher.found.socket, puncher.found.place)
+            self._choose(puncher.found.socket, puncher.found.address)
 
-    def _choose(self, socket: int, place: Place) -> None:
+    def _choose(self, socket: int, address: HostPort) -> None:
         assert self._link is not None
-        self._path = socket, place
+        self._path = socket, address
         self._sockets.keep(socket)
         self._link.say(kcp_link.ASK)
 
@@ -253,7 +253,7 @@ class HolePunchPath:
         if self._path is not None:
             self._sockets.send(self._path[0], datagram, self._path[1])
 
-    def _receive(self, socket: int, datagram: bytes, source: Place) -> None:
+    def _receive(self, socket: int, datagram: bytes, source: HostPort) -> None:
         if self._link is None or not datagram.startswith(kcp_link.MARK):
             if self._puncher is not None and self._path is None:
                 self._puncher.receive(socket, datagram, source)
@@ -311,9 +311,9 @@ class HolePunchPath:
 
     def _report_result(self, opened: bool) -> None:
         found = self._puncher.found if self._puncher is not None else None
-        how = found.how if found is not None else (self._method or "dial").partition("-")[0]
+        method = found.method if found is not None else (self._method or "dial").partition("-")[0]
         caller, callee = self._kinds()
         if self._signaling.calling and self._method is not None:
             self._signaling.result(caller, callee, self._method, opened)
         own, other = (caller, callee) if self._signaling.calling else (callee, caller)
-        self._owner.tried(AttemptResult(opened, how, self._runtime.now() - self._began, own, other))
+        self._owner.tried(AttemptResult(opened, method, self._runtime.now() - self._started_at, own, other))

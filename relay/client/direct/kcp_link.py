@@ -49,12 +49,12 @@ class SecureKcpLink:
         self._sealer = DatagramSealer(AES_256_GCM, sending)
         self._opener = DatagramOpener(AES_256_GCM, receiving)
         self._send = send
-        self._held_bytes_max = held_bytes_max
+        self._buffered_bytes_max = held_bytes_max
         self._kcp = Kcp(0, PROFILES["bulk"], DATAGRAM_BYTES - len(MARK) - OVERHEAD_BYTES)
-        self._form = BinaryEncoding()
+        self._encoding = BinaryEncoding()
         self._lines: list[Line] = []
         self._pieces: list[bytes] = []
-        self._lacking = 0
+        self._missing_bytes = 0
 
     def write(self, line: Line) -> None:
         """Buffer a record until the next ``flush``."""
@@ -68,11 +68,11 @@ class SecureKcpLink:
         """Send pending data and return when to flush next. Raises ``RemoteProtocolError`` if the peer is stalled."""
         kcp = self._kcp
         if self._lines:
-            kcp.send(self._form.join(self._lines))
+            kcp.send(self._encoding.join(self._lines))
             self._lines = []
         for payload in kcp.flush(now):
             self.say(payload)
-        if kcp.dead or kcp.queued_bytes > self._held_bytes_max:
+        if kcp.dead or kcp.queued_bytes > self._buffered_bytes_max:
             raise RemoteProtocolError("the other client has stopped acknowledging data")
         return kcp.next_timer()
 
@@ -94,13 +94,13 @@ class SecureKcpLink:
         self.answered |= kcp.una > acknowledged
         while (data := kcp.receive()) is not None:
             self._pieces.append(data)
-            self._lacking -= len(data)
-        if self._lacking > 0 or not self._pieces:
+            self._missing_bytes -= len(data)
+        if self._missing_bytes > 0 or not self._pieces:
             return []
         data = b"".join(self._pieces)
-        lines, used, wanted = self._form.whole(data)
-        if wanted > self._held_bytes_max:
-            raise RemoteProtocolError(f"a record of {wanted} bytes is too large")
+        lines, used, needed = self._encoding.whole(data)
+        if needed > self._buffered_bytes_max:
+            raise RemoteProtocolError(f"a record of {needed} bytes is too large")
         self._pieces = [data[used:]]
-        self._lacking = wanted - (len(data) - used)
+        self._missing_bytes = needed - (len(data) - used)
         return lines

@@ -90,7 +90,7 @@ class ConversationManager:
             if self._pending_invites:
                 self._early.append(event)
             return
-        paths, form = found[0].paths, found[1]
+        paths, encoding = found[0].paths, found[1]
         if paths.over:
             return
         if event.name == "$direct.signal":
@@ -99,7 +99,7 @@ class ConversationManager:
             paths.unreachable()
         else:
             try:
-                lines = form.split(rest)
+                lines = encoding.split(rest)
             except RemoteProtocolError as error:
                 paths.end(error)
             else:
@@ -119,10 +119,10 @@ class ConversationManager:
             raise Refused("declined")
         direct, runtime = self._begin(invite, False), self._driver.runtime
         # Deferred until this reply is sent, because until then the node rejects the conversation's messages.
-        runtime.call_at(runtime.now(), lambda: self._spawn(self._hand_over(handler, direct)))
+        runtime.call_at(runtime.now(), lambda: self._spawn(self._run_handler(handler, direct)))
         return CallAccepted((PUNCH,))
 
-    async def _hand_over(self, handler: Callable[[Direct], Any], direct: Direct) -> None:
+    async def _run_handler(self, handler: Callable[[Direct], Any], direct: Direct) -> None:
         if direct.paths.over:
             return  # Another client of this user accepted first.
         direct.begin()
@@ -132,14 +132,14 @@ class ConversationManager:
 
     def _begin(self, invite: CallInvite, calling: bool) -> Direct:
         driver = self._driver
-        form: FrameEncoding = BinaryEncoding() if PUNCH in invite.ways else TextEncoding()
-        direct = Direct(driver, invite, calling, form, self._maker(invite, calling))
-        self._open[invite.call] = direct, form
-        self._spawn(self._forget(invite.call, direct))
+        encoding: FrameEncoding = BinaryEncoding() if PUNCH in invite.ways else TextEncoding()
+        direct = Direct(driver, invite, calling, encoding, self._path_factory(invite, calling))
+        self._open[invite.call] = direct, encoding
+        self._spawn(self._remove_when_closed(invite.call, direct))
         direct.paths.start()
         return direct
 
-    def _maker(self, invite: CallInvite, calling: bool) -> Callable[[PathOwner], DirectPath] | None:
+    def _path_factory(self, invite: CallInvite, calling: bool) -> Callable[[PathOwner], DirectPath] | None:
         """Return a factory for direct path attempts, or None if they are disabled or unsupported."""
         driver = self._driver
         if not driver.core.options.direct.attempts:
@@ -149,7 +149,7 @@ class ConversationManager:
             return partial(HolePunchPath, driver.runtime, signaling)
         return partial(WebRtcPath, driver.runtime, calling, signaling.ice_servers) if find_spec("aiortc") else None
 
-    async def _forget(self, call: str, direct: Direct) -> None:
+    async def _remove_when_closed(self, call: str, direct: Direct) -> None:
         await direct.wait_closed()
         del self._open[call]
 

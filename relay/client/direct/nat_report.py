@@ -14,8 +14,8 @@ from relay.client.runtime import Runtime
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import stun
 from relay.nat.ice.binding import CHANGE_HOST, CHANGE_PORT
-from relay.nat.ice.nat_detection import AGAIN_TICKS, TICK_S, Kind, NatDetector, profile_of
-from relay.nat.ice.stun import Place, StunMessage
+from relay.nat.ice.nat_detection import RETRY_TICKS, TICK_S, Kind, NatDetector, profile_of
+from relay.nat.ice.stun import HostPort, StunMessage
 
 FILTER_TICKS: Final = 60
 
@@ -55,42 +55,42 @@ class NatReport(msgspec.Struct, frozen=True):
 async def examine(runtime: Runtime, host: str, servers: StunServers) -> NatReport:
     """Probe the STUN servers of the node at ``host``. This takes up to four seconds."""
     hosts = await runtime.resolve(host)
-    places = await stun_servers(runtime, servers.stun, hosts)
+    addresses = await stun_servers(runtime, servers.stun, hosts)
     with closing(Sockets(runtime, lambda _, datagram, source: survey.receive(datagram, source))) as sockets:
-        survey = NatDetector(places, partial(sockets.send, 0), runtime.random_bytes)
+        survey = NatDetector(addresses, partial(sockets.send, 0), runtime.random_bytes)
         sockets.add(1)
         local = sockets.local(hosts)
         survey.start()
         await _ticking(runtime, lambda _: survey.tick(), lambda _: survey.done)
     profile = profile_of(survey.seen, local)
-    admits = "unknown" if survey.other is None else await _admits(runtime, places[0], survey.other)
+    admits = "unknown" if survey.other is None else await _admits(runtime, addresses[0], survey.other)
     outside = profile.outside
     return NatReport(
         profile.kind, tuple(host for host, _ in local), "" if outside is None else outside[0],
-        outside is not None and outside not in local, admits, len(places), servers.turn,
+        outside is not None and outside not in local, admits, len(addresses), servers.turn,
     )  # fmt: skip
 
 
-async def _admits(runtime: Runtime, server: Place, other: Place) -> Admits:
+async def _admits(runtime: Runtime, server: HostPort, other: HostPort) -> Admits:
     """Test the NAT's filtering behaviour (RFC 5780 section 4.4) on a fresh socket."""
-    responders: set[Place] = set()
+    responders: set[HostPort] = set()
     transactions = {
         change: runtime.random_bytes(stun.TRANSACTION_BYTES) for change in (CHANGE_PORT, CHANGE_PORT | CHANGE_HOST)
     }
 
-    def receive(number: int, datagram: bytes, source: Place) -> None:
+    def receive(number: int, datagram: bytes, source: HostPort) -> None:
         with suppress(RemoteProtocolError):
             if stun.decode(datagram).transaction in transactions.values():
                 responders.add(source)
 
-    def ask(ticks: int) -> None:
-        for change, transaction in transactions.items() if not ticks or ticks in AGAIN_TICKS else ():
+    def send_queries(ticks: int) -> None:
+        for change, transaction in transactions.items() if not ticks or ticks in RETRY_TICKS else ():
             request = StunMessage(stun.BINDING, stun.REQUEST, transaction, {stun.CHANGE_REQUEST: change})
             sockets.send(0, stun.encode(request), server)
 
     with closing(Sockets(runtime, receive)) as sockets:
         sockets.add(1)
-        await _ticking(runtime, ask, lambda ticks: other in responders or ticks >= FILTER_TICKS)
+        await _ticking(runtime, send_queries, lambda ticks: other in responders or ticks >= FILTER_TICKS)
     if other in responders:
         return "everybody"
     return "known addresses" if (server[0], other[1]) in responders else "known addresses and ports"

@@ -85,14 +85,14 @@ class PathSelector:
         self._driver = driver
         self._call = call
         self._calling = calling
-        self._make = make
+        self._path_factory = make
         self._listener = to
         self._timers = Timers(driver.runtime)
         self._session = self._session_now()
         self._relayed = True  # Whether the node still knows the conversation.
         self._path: DirectPath | None = None
         self._generation = 0
-        self._begun: deque[float] = deque(maxlen=ATTEMPTS_KEPT)
+        self._attempt_times: deque[float] = deque(maxlen=ATTEMPTS_KEPT)
         self._failures = 0
         self._flushing = False
 
@@ -108,8 +108,8 @@ class PathSelector:
             signal = msgspec.json.decode(text, type=dict[str, Any])
             generation = msgspec.convert(signal.get("generation"), int)
             if generation > self._generation and not self._calling:
-                self._begun.append(now := self._driver.runtime.now())
-                if len(self._begun) == ATTEMPTS_KEPT and now - self._begun[0] < HASTE_S:
+                self._attempt_times.append(now := self._driver.runtime.now())
+                if len(self._attempt_times) == ATTEMPTS_KEPT and now - self._attempt_times[0] < HASTE_S:
                     raise RemoteProtocolError(f"{ATTEMPTS_KEPT} attempts within {HASTE_S:g} s")
                 self._generation = generation - 1
                 self._attempt()
@@ -194,12 +194,12 @@ class PathSelector:
     # --- internals --------------------------------------------------------------------------------------------------
 
     def _attempt(self) -> None:
-        if self._make is None or not self._relayed:
+        if self._path_factory is None or not self._relayed:
             return
         if self._path is not None:
             self._path.close()
         self._generation += 1
-        self._path = path = self._make(self)
+        self._path = path = self._path_factory(self)
         self._use(False)
         if not self.over:
             path.start()

@@ -60,7 +60,7 @@ class RelayedPath:
         self.frame_bytes_max = (welcome.limits.frame_bytes_max or 1_048_576) - ENVELOPE_BYTES
         self._driver = driver
         self._head = f"{call} ".encode()
-        self._form = form
+        self._encoding = form
         self._codec = kinds.RAW if isinstance(form, BinaryEncoding) else kinds.TEXT
         self._failed = failed
         self._lines: deque[Line] = deque()
@@ -81,14 +81,14 @@ class RelayedPath:
 
         Sending stops when ``BATCHES_MAX`` batches are in flight, unless ``everything`` is true.
         """
-        lines, most = self._lines, min(BATCH_BYTES, self.frame_bytes_max)
+        lines, limit = self._lines, min(BATCH_BYTES, self.frame_bytes_max)
         while lines and (everything or self._batches < BATCHES_MAX):
             batch = [lines.popleft()]
             size = len(batch[0][2])
-            while lines and (size := size + len(lines[0][2]) + LINE_BYTES) < most:
+            while lines and (size := size + len(lines[0][2]) + LINE_BYTES) < limit:
                 batch.append(lines.popleft())
             self._batches += 1
-            body = self._head + self._form.join(batch)
+            body = self._head + self._encoding.join(batch)
             ask(self._driver, Message(kinds.PULL, "$direct.send", body, self._codec), self._answered)
 
     def _answered(self, error: RelayError | None) -> None:

@@ -14,7 +14,7 @@ from relay.client.driver import Driver
 from relay.client.events import compose
 from relay.nat.ice.nat_detection import Kind
 from relay.nat.ice.strategies import Method, methods_for
-from relay.nat.ice.stun import Place
+from relay.nat.ice.stun import HostPort
 from relay.wire import handshake, kinds
 from relay.wire.signaling import CallInvite, Credentials
 
@@ -41,7 +41,7 @@ class NodeSignaling:
         self._invite = invite
         self._missed: list[Method] = []
 
-    async def places(self) -> tuple[list[str], list[Place]]:
+    async def places(self) -> tuple[list[str], list[HostPort]]:
         """Return the node's IP addresses and the addresses of the STUN servers."""
         hosts = await self._driver.runtime.resolve(node_host(self._driver))
         return hosts, await stun_servers(self._driver.runtime, self._invite.stun, hosts)

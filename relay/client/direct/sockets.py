@@ -13,7 +13,7 @@ from relay.client.options import DATAGRAM_BUFFER_BYTES
 from relay.client.runtime import Runtime, Task
 from relay.errors import RelayError
 from relay.nat.ice.nat_detection import SERVERS_MAX
-from relay.nat.ice.stun import Place
+from relay.nat.ice.stun import HostPort
 
 READS_MAX: Final = 256
 """The maximum number of datagrams read per readiness event."""
@@ -30,7 +30,7 @@ _MAPPED: Final = "::ffff:"
 class Sockets:
     """A set of UDP sockets, numbered from 0. ``receive(number, datagram, source)`` is called for each datagram."""
 
-    def __init__(self, runtime: Runtime, receive: Callable[[int, bytes, Place], object]) -> None:
+    def __init__(self, runtime: Runtime, receive: Callable[[int, bytes, HostPort], object]) -> None:
         self._runtime = runtime
         self._receive = receive
         self._open: dict[int, tuple[socket.socket, Task]] = {}
@@ -54,10 +54,10 @@ class Sockets:
             self._open[number] = sock, self._runtime.watch(sock.fileno(), partial(self._read, number, sock))
         return range(first, len(self._open))
 
-    def local(self, hosts: Sequence[str]) -> tuple[Place, ...]:
+    def local(self, hosts: Sequence[str]) -> tuple[HostPort, ...]:
         """Return the local addresses that socket 0 would use to reach ``hosts``, without sending anything."""
         port = self._open[0][0].getsockname()[1]
-        found: dict[Place, None] = {}
+        found: dict[HostPort, None] = {}
         for host in hosts:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
             with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -65,7 +65,7 @@ class Sockets:
                 found[probe.getsockname()[0], port] = None
         return tuple(found)
 
-    def send(self, number: int, datagram: bytes, place: Place, life: int = 0) -> None:
+    def send(self, number: int, datagram: bytes, place: HostPort, life: int = 0) -> None:
         """Send a datagram with the TTL ``life`` (0 for the default). Send errors count as packet loss."""
         sock = self._open[number][0]
         is_ipv4 = ":" not in place[0]
@@ -109,21 +109,21 @@ class Sockets:
         sock.close()
 
 
-async def stun_servers(runtime: Runtime, urls: Sequence[str], hosts: Sequence[str]) -> list[Place]:
+async def stun_servers(runtime: Runtime, urls: Sequence[str], hosts: Sequence[str]) -> list[HostPort]:
     """Resolve ``stun:HOST:PORT`` URLs. An empty host means the node, whose addresses are ``hosts``.
 
     The results all have the same address family, preferably IPv4. NAT detection needs this, because it compares the
     client addresses that the servers report. Names that do not resolve are skipped.
     """
-    places: list[Place] = []
+    addresses: list[HostPort] = []
     for url in [each for each in urls if each.startswith("stun:")][:SERVERS_MAX]:
         host, colon, port = url.removeprefix("stun:").rpartition(":")
         if not colon or not port.isdecimal():
             host, port = url.removeprefix("stun:"), str(STUN_PORT)
         with suppress(RelayError):
             found = await runtime.resolve(host.strip("[]")) if host else hosts
-            places += [(each, int(port)) for each in sorted(found, key=lambda each: ":" in each)[:1]]
-    return [each for each in places if ":" not in each[0]] or places
+            addresses += [(each, int(port)) for each in sorted(found, key=lambda each: ":" in each)[:1]]
+    return [each for each in addresses if ":" not in each[0]] or addresses
 
 
 def _bound() -> socket.socket:

@@ -13,7 +13,7 @@ class Timers:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._tasks: dict[str, Task] = {}
-        self._over = False
+        self._stopped = False
 
     def after(self, name: str, seconds: float, call: Callable[[], None]) -> None:
         """Schedule ``call()`` to run in ``seconds``."""
@@ -21,13 +21,13 @@ class Timers:
 
     def keep(self, name: str, task: Task) -> None:
         """Add a running task under ``name``."""
-        last = task if self._over else self._tasks.get(name)
+        last = task if self._stopped else self._tasks.get(name)
         self._tasks[name] = task
         if last is not None:
             last.cancel()
 
     def stop(self) -> None:
         """Cancel all timers and tasks, including any that are added later."""
-        self._over = True
+        self._stopped = True
         for task in list(self._tasks.values()):
             task.cancel()

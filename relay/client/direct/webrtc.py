@@ -51,7 +51,7 @@ class Peer:
 
     def __init__(self, calling: bool, back: Callable[[str, Any], None]) -> None:
         self._calling = calling
-        self._back = back
+        self._notify = back
         self._loop = asyncio.SelectorEventLoop()
         self._signals: asyncio.Queue[Json | None] = asyncio.Queue()
         self._channel: Any = None
@@ -95,13 +95,13 @@ class Peer:
             connection = RTCPeerConnection(RTCConfiguration([RTCIceServer(**each) for each in servers]))
             self._channel = channel = connection.createDataChannel("relay", negotiated=True, id=0)
             channel.on("open", lambda: self._send(["?"]))
-            channel.on("message", lambda data: self._send(["!"]) if data == "?" else self._back("message", data))
-            channel.on("close", lambda: self._back("failed", None))
+            channel.on("message", lambda data: self._send(["!"]) if data == "?" else self._notify("message", data))
+            channel.on("close", lambda: self._notify("failed", None))
             if self._calling:
                 await self._describe(connection, await connection.createOffer())
             await self._follow(connection)
         except Exception as error:  # noqa: BLE001 - aiortc raises arbitrary exceptions for invalid signals
-            self._back("failed", error)
+            self._notify("failed", error)
         finally:
             if connection is not None:
                 await connection.close()
@@ -129,7 +129,7 @@ class Peer:
     async def _describe(self, connection: Any, description: Any) -> None:
         await connection.setLocalDescription(description)
         own = connection.localDescription
-        self._back("signal", {"description": {"type": own.type, "sdp": own.sdp}})
+        self._notify("signal", {"description": {"type": own.type, "sdp": own.sdp}})
 
 
 class WebRtcPath:
@@ -139,13 +139,13 @@ class WebRtcPath:
         self._runtime = runtime
         self._servers = servers
         self._owner = owner
-        self._peer = Peer(calling, self._back)
+        self._peer = Peer(calling, self._notify)
         self._timers = Timers(runtime)
-        self._form = TextEncoding()
+        self._encoding = TextEncoding()
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._events: deque[tuple[str, Any]] = deque()
         self._texts: list[str] = []
-        self._began = runtime.now()
+        self._started_at = runtime.now()
         self._signals = 0
         self._silent = 0
         self._is_open = False
@@ -155,7 +155,7 @@ class WebRtcPath:
         self._wake_reader.setblocking(False)
         self._wake_writer.setblocking(False)
         self._timers.keep("bell", self._runtime.watch(self._wake_reader.fileno(), self._process_events))
-        self._timers.after("beat", BEAT_S, self._beat)
+        self._timers.after("beat", BEAT_S, self._heartbeat)
         self._timers.keep("begin", self._runtime.spawn(self._begin()))
 
     def signalled(self, signal: Json) -> None:
@@ -169,7 +169,7 @@ class WebRtcPath:
         """Buffer a record until the next ``flush``. Return False if it is too large for the data channel."""
         if len(line[2]) > LINE_BYTES_MAX:
             return False
-        self._texts.append(self._form.join([line]).decode())
+        self._texts.append(self._encoding.join([line]).decode())
         return True
 
     def flush(self) -> None:
@@ -193,9 +193,9 @@ class WebRtcPath:
         else:
             self._peer.start(servers)
 
-    def _back(self, what: str, value: Any) -> None:
+    def _notify(self, kind: str, value: Any) -> None:
         """Queue an event and wake the client's loop. This runs in the ``Peer`` thread."""
-        self._events.append((what, value))
+        self._events.append((kind, value))
         with suppress(OSError):  # A wake-up is already pending, or the socket is closed.
             self._wake_writer.send(b"!")
 
@@ -203,12 +203,12 @@ class WebRtcPath:
         with suppress(BlockingIOError):
             self._wake_reader.recv(65_536)
         for _ in range(len(self._events)):
-            what, value = self._events.popleft()
+            kind, value = self._events.popleft()
             if self._closed:
                 return
-            if what == "signal":
+            if kind == "signal":
                 self._owner.signal(value)
-            elif what == "message":
+            elif kind == "message":
                 self._message(value)
             else:
                 if value is not None:
@@ -220,29 +220,29 @@ class WebRtcPath:
             self._silent = 0
             if not self._is_open:
                 self._is_open = True
-                self._owner.tried(AttemptResult(True, "webrtc", self._runtime.now() - self._began))
+                self._owner.tried(AttemptResult(True, "webrtc", self._runtime.now() - self._started_at))
             return
         try:
-            lines = self._form.split(data.encode() if isinstance(data, str) else data)
+            lines = self._encoding.split(data.encode() if isinstance(data, str) else data)
         except RemoteProtocolError:
             self._fail()
         else:
             self._owner.heard(lines)
 
-    def _beat(self) -> None:
+    def _heartbeat(self) -> None:
         self._silent += 1
         if self._silent > (SILENT_BEATS if self._is_open else ATTEMPT_BEATS_MAX):
             self._fail()
         else:
             self._peer.send(["?"])
-            self._timers.after("beat", BEAT_S, self._beat)
+            self._timers.after("beat", BEAT_S, self._heartbeat)
 
     def _fail(self) -> None:
         self.close()
         if self._is_open:
             self._owner.broken()
         else:
-            self._owner.tried(AttemptResult(False, "webrtc", self._runtime.now() - self._began))
+            self._owner.tried(AttemptResult(False, "webrtc", self._runtime.now() - self._started_at))
 
 
 # Former names, kept for compatibility.

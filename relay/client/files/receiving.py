@@ -25,7 +25,7 @@ from relay.client.api import Client
 from relay.client.events import Event
 from relay.client.files.sending import piece_bytes
 from relay.client.files.transfer import ChunkSender, FileTransfer, Progress, read_answer
-from relay.nat.files.partial_file import PartialFile, check_room, disk, hashes_of, open_plain, root_of
+from relay.nat.files.partial_file import PartialFile, check_free_space, disk, hashes_of, open_plain, root_of
 from relay.util.atomic_write import sync_directory
 from relay.wire import files
 from relay.wire.files import HASH_BYTES, PEER, STORE, WINDOW_BYTES, ChunkPart, Offer, OfferAccepted, StoredFileInfo
@@ -94,7 +94,7 @@ class Receiver:
         window_bytes: int = WINDOW_BYTES,
     ) -> None:
         self._client = client
-        self._folder = folder
+        self._directory = folder
         self._accept = accept
         self._on_received = on_received
         self._on_progress = on_progress
@@ -115,7 +115,7 @@ class Receiver:
             on_call(f"{PEER}.cancel", lambda pull: self._cancel(pull.sender_user, str(pull.value))),
         ]
         if self._direct:
-            self._stops.append(self._client.on_direct(self._called, accept=lambda ring: ring.info == {PEER: True}))
+            self._stops.append(self._client.on_direct(self._called, accept=lambda invite: invite.info == {PEER: True}))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -139,8 +139,8 @@ class Receiver:
         """Download a stored file if ``accept`` allows it, then delete it from the node. Raises ``RelayError``."""
         client, source = self._client, _StoredSource(self._client, stored)
         await source.load()
-        here = _LocalDestination(self, stored.sender, piece_bytes(client))
-        await FileTransfer(source, here, lambda progress: None, lambda: client.state == "closed").run()
+        destination = _LocalDestination(self, stored.sender, piece_bytes(client))
+        await FileTransfer(source, destination, lambda progress: None, lambda: client.state == "closed").run()
         with suppress(errors.NotFound):  # Another client of this user deleted it first.
             await client.call(f"{STORE}.remove", stored.id)
 
@@ -154,7 +154,7 @@ class Receiver:
             transfer = None
         if transfer is None:
             if mark not in self._opening:
-                self._make_room(user)
+                self._free_transfer_slot(user)
                 self._offered_by[mark] = user
                 task = self._opening[mark] = asyncio.create_task(self._open(mark, user, offer))
                 task.add_done_callback(lambda _: self._opened(mark))
@@ -189,10 +189,10 @@ class Receiver:
             self._transfers.pop(mark).part.discard()
 
     def _called(self, direct: Direct) -> None:
-        def take(pull: Event) -> int:
+        def receive_part(pull: Event) -> int:
             return self.take(direct.user, files.read_piece(pull.body), direct.path)
 
-        direct.register(f"{PEER}.data", take)
+        direct.register(f"{PEER}.data", receive_part)
 
     def _find(self, user: str, mark: str) -> _Transfer:
         transfer = self._transfers.get(mark)
@@ -211,7 +211,7 @@ class Receiver:
         if not task.cancelled():
             task.exception()  # Mark it as retrieved: it is meant for the sender, which may have left.
 
-    def _make_room(self, user: str) -> None:
+    def _free_transfer_slot(self, user: str) -> None:
         oldest = time.monotonic() - IDLE_S
         for mark in [mark for mark, each in self._transfers.items() if each.used_at < oldest and not each.finishing]:
             self._transfers.pop(mark).part.close()
@@ -224,8 +224,8 @@ class Receiver:
 
     async def _open(self, mark: str, user: str, offer: Offer) -> _Transfer | None:
         """Accept an offer and open the partial file. Return None if the complete file already exists."""
-        final = self._folder / offer.name
-        path = self._folder / f"{offer.name}.{mark}.part"
+        final = self._directory / offer.name
+        path = self._directory / f"{offer.name}.{mark}.part"
         verdict = self._accept(Incoming(user, offer.name, offer.size, await asyncio.to_thread(os.path.lexists, path)))
         if not (await verdict if inspect.isawaitable(verdict) else verdict):
             raise errors.Refused(f"the receiver has declined {offer.name}")
@@ -237,7 +237,7 @@ class Receiver:
         return transfer
 
     async def _finish(self, mark: str, transfer: _Transfer) -> None:
-        part, final = transfer.part, self._folder / transfer.offer.name
+        part, final = transfer.part, self._directory / transfer.offer.name
 
         def finish() -> None:
             part.seal(transfer.offer.root)
@@ -256,19 +256,19 @@ def _prepare(path: Path, final: Path, offer: Offer) -> PartialFile | None:
     """Open the partial file, or return None if ``final`` already has the offered content. Raises ``RelayError``."""
     with disk():
         if os.path.lexists(final):
-            if not _is(final, offer):
+            if not _matches_offer(final, offer):
                 raise errors.Conflict(f"the receiver has another {offer.name}; send it under another name")
             path.unlink(missing_ok=True)
             return None
-        if offer.size and os.path.lexists(path) and _is(path, offer):
+        if offer.size and os.path.lexists(path) and _matches_offer(path, offer):
             _name(path, final)  # The previous transfer was interrupted just before the rename.
             return None
-        held = path.lstat().st_blocks * 512 if os.path.lexists(path) else 0
-    check_room(path.parent, offer.size - held)
+        allocated_bytes = path.lstat().st_blocks * 512 if os.path.lexists(path) else 0
+    check_free_space(path.parent, offer.size - allocated_bytes)
     return PartialFile(path, offer.size)
 
 
-def _is(path: Path, offer: Offer) -> bool:
+def _matches_offer(path: Path, offer: Offer) -> bool:
     descriptor = open_plain(path, os.O_RDONLY)
     try:
         return os.fstat(descriptor).st_size == offer.size and root_of(hashes_of(descriptor, offer.size)) == offer.root
@@ -322,10 +322,10 @@ class _LocalDestination:
         return await self._receiver.offered(self._user, offer)
 
     def way(self) -> ChunkSender:
-        return ChunkSender("store", self._size, self._take)
+        return ChunkSender("store", self._size, self._write_part)
 
     async def done(self, transfer: str) -> None:
         await self._receiver.finish(self._user, transfer)
 
-    async def _take(self, piece: ChunkPart) -> int:
+    async def _write_part(self, piece: ChunkPart) -> int:
         return self._receiver.take(self._user, piece, "store")

@@ -84,12 +84,12 @@ async def send(
     try:
         source = await asyncio.to_thread(FileSource, descriptor, name or path.name)
 
-        def over() -> bool:
+        def is_closed() -> bool:
             return client.state == "closed"
 
         if store != "always":
             peer = _Peer(client, to, device, direct)
-            upload = FileTransfer(source, peer, on_progress, over, patience_s, wait)
+            upload = FileTransfer(source, peer, on_progress, is_closed, patience_s, wait)
             try:
                 await upload.run()
             except (errors.NoReceiver, errors.NoProvider) as error:
@@ -102,7 +102,7 @@ async def send(
                 peer.close()
         source.offer = msgspec.structs.replace(source.offer, to=to, keep_s=keep_s)
         uploader = _Store(client)
-        upload = FileTransfer(source, uploader, on_progress, over, patience_s, wait=True)
+        upload = FileTransfer(source, uploader, on_progress, is_closed, patience_s, wait=True)
         await upload.run()
         return uploader.stored or read_answer(await client.call(f"{STORE}.done", upload.transfer), StoredFileInfo)
     finally:
@@ -136,8 +136,8 @@ def _chunk_sender(path: str, piece_bytes: int, pull: Callable[[bytes], Awaitable
 
 def piece_bytes(client: Client) -> int:
     """Return the largest piece size that fits in the node's frame limit, even after base64 encoding."""
-    most = client.welcome.limits.frame_bytes_max or 4 * PIECE_BYTES
-    return max(1, min(PIECE_BYTES, most * 3 // 4 - min(ENVELOPE_BYTES, most // 2)))
+    limit = client.welcome.limits.frame_bytes_max or 4 * PIECE_BYTES
+    return max(1, min(PIECE_BYTES, limit * 3 // 4 - min(ENVELOPE_BYTES, limit // 2)))
 
 
 class _Store:
@@ -171,16 +171,18 @@ class _Peer:
 
     async def offer(self, offer: Offer) -> OfferAccepted:
         self.close()
-        ask = partial(self._client.call, f"{PEER}.offer", offer, timeout_s=LONG_S)
+        send_offer = partial(self._client.call, f"{PEER}.offer", offer, timeout_s=LONG_S)
         try:
-            answer = await (ask(user=self._user, device=self._device) if self._device else ask(user=self._user))
+            answer = await (
+                send_offer(user=self._user, device=self._device) if self._device else send_offer(user=self._user)
+            )
         except errors.NoProvider:
             # The offer went only to the user's newest session. An invitation reaches all of them, and one that receives
             # files will accept it.
             await self._call("")
             if self._direct is None:
                 raise
-            answer = await ask(session=self._direct.session)
+            answer = await send_offer(session=self._direct.session)
         accepted = read_answer(answer, OfferAccepted)
         self._session = accepted.session
         if self._wants_direct and self._direct is None:

@@ -116,28 +116,34 @@ class FileTransfer:
         self._source = source
         self._destination = destination
         self._on_progress = on_progress
-        self._over = over
-        self._patience_s = patience_s
+        self._is_closed = over
+        self._stall_timeout_s = patience_s
         self._wait = wait
         self._done = 0
         self._window = 0
 
     async def run(self) -> None:
         """Run until the destination has the whole file. Raises ``RelayError``."""
-        most, stuck_at, damaged = -1, time.monotonic(), 0
+        best_progress, stuck_at, damaged = -1, time.monotonic(), 0
         backoff = Backoff(AGAIN_S_MIN, AGAIN_S_MAX)
         while True:
             try:
                 return await self._attempt()
             except RelayError as error:
                 whole = self._done // CHUNK_BYTES
-                if whole > most:
-                    most, stuck_at, damaged = whole, time.monotonic(), 0
+                if whole > best_progress:
+                    best_progress, stuck_at, damaged = whole, time.monotonic(), 0
                     backoff.reset()
                 damaged += isinstance(error, errors.BadBody)
                 retryable = error.temporary or isinstance(error, errors.ConnectionClosed)
-                late = time.monotonic() - stuck_at > self._patience_s
-                if not retryable or not (self.transfer or self._wait) or late or damaged > DAMAGED_MAX or self._over():
+                late = time.monotonic() - stuck_at > self._stall_timeout_s
+                if (
+                    not retryable
+                    or not (self.transfer or self._wait)
+                    or late
+                    or damaged > DAMAGED_MAX
+                    or self._is_closed()
+                ):
                     raise
                 self._report_progress("waiting", str(error))
             await asyncio.sleep(backoff.next_s())
@@ -159,10 +165,10 @@ class FileTransfer:
         in_flight: deque[tuple[asyncio.Task[int], int, str]] = deque()
         in_flight_bytes = 0
         try:
-            for way, chunk, offset, size in self._pieces(missing):
+            for sender, chunk, offset, size in self._pieces(missing):
                 while in_flight and in_flight_bytes + size > min(self._window, WINDOW_BYTES_MAX):
                     in_flight_bytes -= await self._await_oldest(in_flight)
-                in_flight.append((asyncio.create_task(self._piece(way, chunk, offset, size)), size, way.path))
+                in_flight.append((asyncio.create_task(self._piece(sender, chunk, offset, size)), size, sender.path))
                 in_flight_bytes += size
             while in_flight:
                 await self._await_oldest(in_flight)
@@ -173,17 +179,17 @@ class FileTransfer:
 
     def _pieces(self, missing: list[int]) -> Iterator[tuple[ChunkSender, int, int, int]]:
         for chunk in missing:
-            way, size = self._destination.way(), chunk_bytes(self._source.offer.size, chunk)
-            step = min(way.piece_bytes, max(self._window, PIECE_BYTES_MIN))
+            sender, size = self._destination.way(), chunk_bytes(self._source.offer.size, chunk)
+            step = min(sender.piece_bytes, max(self._window, PIECE_BYTES_MIN))
             for offset in range(0, size, step):
-                yield way, chunk, offset, min(step, size - offset)
+                yield sender, chunk, offset, min(step, size - offset)
 
-    async def _piece(self, way: ChunkSender, chunk: int, offset: int, size: int) -> int:
+    async def _piece(self, sender: ChunkSender, chunk: int, offset: int, size: int) -> int:
         data = await self._source.read(chunk * CHUNK_BYTES + offset, size)
         if len(data) != size:
             raise errors.Conflict(f"{self._source.offer.name} has become shorter while it was sent")
         digest = self._source.hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES]
-        return await way.send(ChunkPart(self.transfer, chunk, offset, digest, data))
+        return await sender.send(ChunkPart(self.transfer, chunk, offset, digest, data))
 
     async def _await_oldest(self, in_flight: deque[tuple[asyncio.Task[int], int, str]]) -> int:
         task, size, path = in_flight[0]
@@ -193,6 +199,6 @@ class FileTransfer:
         self._report_progress(path)
         return size
 
-    def _report_progress(self, path: str, why: str = "") -> None:
+    def _report_progress(self, path: str, reason: str = "") -> None:
         offer = self._source.offer
-        self._on_progress(Progress(offer.name, self._done, offer.size, path, why))
+        self._on_progress(Progress(offer.name, self._done, offer.size, path, reason))

@@ -40,8 +40,21 @@ class ConnectRace:
         deadline: When to abandon all running attempts.
     """
 
-    __slots__ = ("_again", "_due", "_effects", "_number", "_options", "_waiting", "_why", "attempt", "deadline",
-                 "greeted", "next_at", "running", "way")  # fmt: skip
+    __slots__ = (
+        "_due",
+        "_effects",
+        "_failure_reasons",
+        "_may_retry",
+        "_number",
+        "_options",
+        "_waiting",
+        "attempt",
+        "deadline",
+        "greeted",
+        "next_at",
+        "running",
+        "way",
+    )  # fmt: skip
 
     def __init__(self, way: Address, options: ClientOptions, effects: list[Effect]) -> None:
         self.attempt = 0
@@ -51,24 +64,24 @@ class ConnectRace:
         """Attempts on which the hello was sent before the server responded."""
         self.next_at = _INF
         self.deadline = _INF
-        self._again = False
+        self._may_retry = False
         self._due: dict[int, float] = {}
         """For each attempt, the time by which the server's handshake response must arrive."""
         self._number = 0
         self._options = options
         self._effects = effects
         self._waiting: deque[Address] = deque()
-        self._why: list[str] = []
+        self._failure_reasons: list[str] = []
 
     def open(self, ways: Iterable[Address], now: float, again: bool = False) -> None:
         """Start a race between the addresses ``ways``, of which there must be at least one.
 
         If ``again`` is true, an additional TCP attempt is started every ``AGAIN_S`` seconds.
         """
-        self._again = again
+        self._may_retry = again
         self._waiting = deque(ways)
         self._due.clear()
-        self._why = []
+        self._failure_reasons = []
         self.begin(now)
 
     def begin(self, now: float) -> None:
@@ -84,7 +97,7 @@ class ConnectRace:
         self.next_at = _INF
         if self._waiting:
             self.next_at = now + self._options.fallback_delay_s
-        elif self._again and self.way.scheme in STREAMS and now + AGAIN_S < self.deadline:
+        elif self._may_retry and self.way.scheme in STREAMS and now + AGAIN_S < self.deadline:
             self.next_at = now + AGAIN_S
         self._effects.append(Connect(self.attempt, self.way))
 
@@ -121,7 +134,7 @@ class ConnectRace:
         """Record the failure of a running attempt or of the winner."""
         address = self.running.pop(attempt, self.way)
         self.greeted.discard(attempt)
-        self._why.append(f"{address}{f' ({address.at})' if address.at else ''}: {reason}")
+        self._failure_reasons.append(f"{address}{f' ({address.at})' if address.at else ''}: {reason}")
 
     def give_up(self, reason: str) -> None:
         """Abort all running attempts."""
@@ -137,6 +150,6 @@ class ConnectRace:
         if self._waiting:
             self.begin(now)
         elif not self.running:
-            why = list(dict.fromkeys(self._why))
-            return "; ".join(why) if len(why) > 1 else why[0].removeprefix(f"{self.way}: ")
+            reasons = list(dict.fromkeys(self._failure_reasons))
+            return "; ".join(reasons) if len(reasons) > 1 else reasons[0].removeprefix(f"{self.way}: ")
         return ""

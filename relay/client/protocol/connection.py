@@ -125,29 +125,29 @@ class ClientConnection:
         If ``reached`` is False, the server has not responded yet, and this method must be called again when it does.
         """
         race = self._race
-        way = race.running.get(attempt)
-        greeted = attempt in race.greeted
-        if way is None or (greeted and not reached):
+        address = race.running.get(attempt)
+        hello_sent = attempt in race.greeted
+        if address is None or (hello_sent and not reached):
             return
         if reached:
             race.win(attempt)
             self.attempt = attempt
             self.state = "greeting"
-            self._outbound.form = way.form
-            self._outbound.apart = way.apart
+            self._outbound.form = address.form
+            self._outbound.apart = address.apart
         else:
             race.greeted.add(attempt)
-        if greeted:
+        if hello_sent:
             return
-        identity, options, ledger = self._identity, self._options, self._outbound.ledger
+        identity, options, resume_buffer = self._identity, self._options, self._outbound.ledger
         resume = None
-        if self._resume is not None and ledger is not None:
-            resume = handshake.Resume(*self._resume, ledger.received)
+        if self._resume is not None and resume_buffer is not None:
+            resume = handshake.Resume(*self._resume, resume_buffer.received)
         supported = (("resume", options.resume), ("renew", True), ("operate", options.operates))
         hello = handshake.Hello(
             realm=identity.realm, user=identity.user, device=identity.device, password=identity.password,
             token=self.credentials.token, resume=resume, features=tuple(name for name, can in supported if can),
-            filters=options.filters, heartbeat_ms=int((options.heartbeat_s or way.heartbeat_s) * 1000),
+            filters=options.filters, heartbeat_ms=int((options.heartbeat_s or address.heartbeat_s) * 1000),
             client=CLIENT_NAME,
             info=identity.info,
         )  # fmt: skip
@@ -178,10 +178,10 @@ class ClientConnection:
                     self._control(message, now)
                 elif self.state == "ready":
                     self._heartbeat.happened()
-                    ledger = self._outbound.ledger
-                    apart = self._outbound.apart
-                    if ledger is not None and not (apart and is_loose(message, apart)):
-                        report = ledger.heard(message) or report
+                    resume_buffer = self._outbound.ledger
+                    out_of_band = self._outbound.apart
+                    if resume_buffer is not None and not (out_of_band and is_loose(message, out_of_band)):
+                        report = resume_buffer.heard(message) or report
                     self._delegate.frame(message, now)
                 else:
                     raise RemoteProtocolError(f"{message.describe()} before the welcome")
@@ -251,8 +251,8 @@ class ClientConnection:
             self._race.begin(now)
             self.attempt = self._race.attempt
         elif self.state in ("connecting", "greeting"):
-            what = "no connection" if self.state == "connecting" else "no welcome"
-            reason = f"{what} within {self._options.connect_timeout_s:g} s"
+            problem = "no connection" if self.state == "connecting" else "no welcome"
+            reason = f"{problem} within {self._options.connect_timeout_s:g} s"
             if self.state == "greeting":
                 self._effects.append(Hangup(self.attempt, True))
             self._race.give_up(reason)
@@ -305,18 +305,18 @@ class ClientConnection:
         if kind == kinds.PING:
             self._effects.append(_heartbeat_frame(self, kinds.PONG, message.seq))
         if kind in (kinds.PING, kinds.PONG):
-            ledger = self._outbound.ledger
-            if ledger is None or self.state != "ready":
+            resume_buffer = self._outbound.ledger
+            if resume_buffer is None or self.state != "ready":
                 return
             if kinds.SKIPPED in (message.fields or ()):
                 frames = message.get(kinds.SKIPPED)
-                ledger.skip(frames)
+                resume_buffer.skip(frames)
                 self._effects.append(Gap(frames))
                 self._delegate.left_out(now)
             received = message.get(kinds.RECEIVED)
             if received is not None:
                 self._probed = False
-                if ledger.acknowledge(received):
+                if resume_buffer.acknowledge(received):
                     self._outbound.flush(now)
         elif kind == kinds.WELCOME and self.state == "greeting":
             self._handle_welcome(handshake.read(message, handshake.Welcome), now)
@@ -350,26 +350,26 @@ class ClientConnection:
             self._resume = (welcome.session, welcome.secret or self._resume[1])
             outbound.resume(welcome.received, now)
             return
-        keeps = self._options.resume and "resume" in welcome.features and welcome.secret != ""
-        lost = outbound.renew(ResumeBuffer(welcome.resume_ack_bytes // 2) if keeps else None)
+        resumable = self._options.resume and "resume" in welcome.features and welcome.secret != ""
+        lost = outbound.renew(ResumeBuffer(welcome.resume_ack_bytes // 2) if resumable else None)
         self.welcome = welcome
-        self._resume = (welcome.session, welcome.secret) if keeps else None
+        self._resume = (welcome.session, welcome.secret) if resumable else None
         self._effects.append(Changed("ready", address, False, lost))
         self._delegate.fresh(welcome, now)
         outbound.restore(now)
 
     def _goodbye(self, goodbye: handshake.Goodbye, now: float) -> None:
         name, _ = kinds.CLOSE_REASONS.get(goodbye.reason, (goodbye.name or str(goodbye.reason), False))
-        why = f"the server closed the connection ({name})" + (f": {goodbye.text}" if goodbye.text else "")
+        reason = f"the server closed the connection ({name})" + (f": {goodbye.text}" if goodbye.text else "")
         self._effects.append(Hangup(self.attempt, False))
         reconnect = goodbye.reconnect
         if goodbye.reason in _NEW_TOKEN and self.credentials.refused():
             self._resume = None
             reconnect = True
         if reconnect:
-            self._retry(why, now, goodbye)
+            self._retry(reason, now, goodbye)
         else:
-            self._close(_ERROR_OF_REASON.get(goodbye.reason, ConnectionClosed)(why))
+            self._close(_ERROR_OF_REASON.get(goodbye.reason, ConnectionClosed)(reason))
 
     def _retry(self, reason: str, now: float, goodbye: handshake.Goodbye | None = None) -> None:
         policy, options = self._policy, self._options
@@ -419,6 +419,6 @@ class ClientConnection:
 
 def _heartbeat_frame(link: ClientConnection, kind: int, seq: int = 0) -> Send:
     """Build a ping or pong that acknowledges the frames received so far."""
-    ledger = link._outbound.ledger
-    fields: Fields | None = ledger.report() if ledger is not None and link.state == "ready" else None
+    resume_buffer = link._outbound.ledger
+    fields: Fields | None = resume_buffer.report() if resume_buffer is not None and link.state == "ready" else None
     return Send(Message(kind, seq=seq, fields=fields))

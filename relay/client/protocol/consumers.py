@@ -74,7 +74,7 @@ class Consumers:
             raise ConfigError(f"this client is already consuming queue {queue}")
         entry = self._entries[queue] = ConsumerState(queue, listener, fields)
         entry.pending = self._deadlines.add(now + self._timeout_s, lambda now: self._expire(entry, now))
-        self._ask(entry, now)
+        self._send_consume(entry, now)
         return entry
 
     def leave(self, entry: ConsumerState, waiter: Any, now: float) -> None:
@@ -148,7 +148,7 @@ class Consumers:
         for entry in self._entries.values():
             entry.generation += 1
             entry.request = None
-            self._ask(entry, now)
+            self._send_consume(entry, now)
 
     def release_all(self, now: float) -> None:
         """Stop deliveries because the client is closing. Running handlers continue."""
@@ -168,7 +168,7 @@ class Consumers:
 
     # --- internals --------------------------------------------------------------------------------------------------
 
-    def _ask(self, entry: ConsumerState, now: float) -> None:
+    def _send_consume(self, entry: ConsumerState, now: float) -> None:
         message = Message(kinds.CONSUME, entry.queue, fields=dict(entry.fields))
         entry.request = self._requests.ask(
             message, None, now, timeout_s=float("inf"), fate="drop", forced=True,
@@ -186,15 +186,15 @@ class Consumers:
                 entry.pending = None
                 self._effects.append(Resolve(entry.listener, result))
         elif result.temporary and not first:
-            entry.retry = self._deadlines.add(now + CONSUME_AGAIN_S, lambda now: self._again(entry, now))
+            entry.retry = self._deadlines.add(now + CONSUME_AGAIN_S, lambda now: self._retry(entry, now))
         else:
             self._remove(entry)
             self._effects.append(Reject(entry.listener, result) if first else Ended(entry.listener, result))
 
-    def _again(self, entry: ConsumerState, now: float) -> None:
+    def _retry(self, entry: ConsumerState, now: float) -> None:
         entry.retry = None
         if entry.request is None and self._requests.closed is None:
-            self._ask(entry, now)
+            self._send_consume(entry, now)
 
     def _remove(self, entry: ConsumerState) -> bool:
         if self._entries.get(entry.queue) is not entry:

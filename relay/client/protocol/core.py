@@ -106,9 +106,9 @@ class ClientCore:
                 self.link.probe()
             elif not len(self.requests) and not len(self.calls) and not self.consumers.busy:
                 self.link.finish()
-        taken = self._effects.copy()
+        pending_effects = self._effects.copy()
         self._effects.clear()
-        return taken
+        return pending_effects
 
     def next_timer(self) -> float:
         """Return when ``timer`` should next be called, or infinity."""
@@ -191,23 +191,23 @@ class ClientCore:
         self.calls.revoke_all()
         self.consumers.welcomed(welcome.features)
         self.positions.fresh(welcome.session, now)
-        again = self.requests.renewed(now)
+        to_resend = self.requests.renewed(now)
         self._restorer.again(now)
         self.subscriptions.renewed(now)
         if not self.closing:
             self.registrations.renewed(now)
             self.consumers.renewed(now)
-        self.requests.again(again, now)
+        self.requests.again(to_resend, now)
 
     def frame(self, message: Message, now: float) -> None:
         """Dispatch a session frame from the server."""
         refusal = None if message.fields is None else message.fields.get(kinds.REFUSE)
-        take = self._kinds.get(message.kind)
-        if take is None or refusal is not None:
+        handler = self._kinds.get(message.kind)
+        if handler is None or refusal is not None:
             error = Unsupported(refusal or f"{message.describe()} is not known here")
             self.calls.unsupported(message, error, now)
         else:
-            take(message, now)
+            handler(message, now)
 
     def left_out(self, now: float) -> None:
         """Check for missed events, because the server has dropped frames."""

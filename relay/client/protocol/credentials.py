@@ -20,31 +20,31 @@ class Credentials:
     def __init__(self, identity: Identity, effects: list[Effect]) -> None:
         self.token = identity.token
         self.fresh = False
-        self._made_when_wanted = identity.token_wanted
-        self._asked = False
+        self._on_demand = identity.token_wanted
+        self._requested = False
         self._until = _INF
         self._effects = effects
 
     def missing(self, now: float) -> bool:
         """Return whether a new token must be obtained before connecting."""
-        return self._made_when_wanted and (not self.token or now >= self._until)
+        return self._on_demand and (not self.token or now >= self._until)
 
     def want(self) -> None:
         """Request a token, unless there is no token callback or a request is already pending."""
-        if self._made_when_wanted and not self._asked:
-            self._asked = True
+        if self._on_demand and not self._requested:
+            self._requested = True
             self._effects.append(WantToken())
 
     def made(self, token: str) -> None:
         """Store a new token from the application."""
         self.token = token
         self.fresh = True
-        self._asked = False
+        self._requested = False
         self._until = _INF
 
     def not_made(self) -> None:
         """Record that the token callback failed."""
-        self._asked = False
+        self._requested = False
 
     def accepted(self, until: float | None, token: str | None = None) -> None:
         """Record that the server accepted a token.
@@ -61,7 +61,7 @@ class Credentials:
 
     def refused(self) -> bool:
         """Handle a rejected token, and return whether it is worth retrying with a new one."""
-        if self.fresh or not self._made_when_wanted:
+        if self.fresh or not self._on_demand:
             return False
         self.token = ""
         return True

@@ -39,13 +39,13 @@ class HeartbeatMonitor:
         heard_at: When data last arrived.
     """
 
-    __slots__ = ("_answer_s", "_began", "_first_s", "_heartbeat_s", "_quiet_s", "_until", "heard_at")
+    __slots__ = ("_answer_s", "_busy_since", "_first_s", "_heartbeat_s", "_quiet_s", "_until", "heard_at")
 
     def __init__(
         self, now: float = 0.0, heartbeat_s: float = 0.0, factor: float = 1.0, datagrams: bool = False
     ) -> None:
         self.heard_at = now
-        self._began = now  # The start of the current busy period.
+        self._busy_since = now  # The start of the current busy period.
         self._heartbeat_s = heartbeat_s
         self._quiet_s = self._first_s = min(heartbeat_s, QUIET_S if datagrams else _INF)
         self._answer_s = min(heartbeat_s * (factor - 1.0), ANSWER_S if datagrams else _INF)
@@ -54,7 +54,7 @@ class HeartbeatMonitor:
     def heard(self, now: float) -> None:
         """Record that data arrived."""
         if now - self.heard_at > EVERY_S:
-            self._began = now
+            self._busy_since = now
         self.heard_at = now
         self._until = None
 
@@ -69,7 +69,7 @@ class HeartbeatMonitor:
         return self.heard_at + (min(self._quiet_s, QUIET_S) if self._busy() else self._quiet_s)
 
     def _busy(self) -> bool:
-        return self.heard_at - self._began >= BUSY_S
+        return self.heard_at - self._busy_since >= BUSY_S
 
     def ask(self, now: float) -> bool:
         """Decide what to do at the time that ``next`` returned.

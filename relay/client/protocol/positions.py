@@ -100,7 +100,7 @@ class Positions:
             self._deliver(message)
         else:
             cursor.heard_at = now
-            self._take(cursor, message, now)
+            self._handle_event(cursor, message, now)
 
     def published(self, sent: Message | None, reply: Message) -> None:
         """Advance the position past an event that this client published with ``no_echo``.
@@ -144,7 +144,7 @@ class Positions:
             self._deliver(message)
         cursor.stop_filling()
 
-    def _take(self, cursor: BackfillCursor, message: Message, now: float) -> None:
+    def _handle_event(self, cursor: BackfillCursor, message: Message, now: float) -> None:
         offset = message.get(kinds.OFFSET)
         epoch = message.get(kinds.EPOCH, "")
         if cursor.filling:
@@ -242,9 +242,9 @@ class Positions:
         """Deliver a page of history, and return whether to fetch the next one."""
         found = [page[offset] for offset in sorted(page) if offset > cursor.offset]
         # A previously empty channel got its real epoch with its first publication.
-        begun = _was_empty(cursor) and bool(found) and found[0].get(kinds.OFFSET) == 1
+        from_start = _was_empty(cursor) and bool(found) and found[0].get(kinds.OFFSET) == 1
         trimmed = end.last > cursor.offset and end.first > cursor.offset + 1
-        if (end.epoch != cursor.epoch and not begun) or trimmed or end.last < cursor.offset:
+        if (end.epoch != cursor.epoch and not from_start) or trimmed or end.last < cursor.offset:
             self._lost(cursor, end.epoch, end.last, now)
             return False
         cursor.epoch = end.epoch
@@ -273,11 +273,11 @@ class Positions:
 
     def _resume(self, cursor: BackfillCursor, now: float) -> None:
         """Stop fetching a channel's missed events, and process the events that were buffered meanwhile."""
-        held, again = cursor.held, cursor.again
+        buffered, needs_refetch = cursor.held, cursor.again
         cursor.stop_filling()
-        for message in held:
-            self._take(cursor, message, now)
-        if again:
+        for message in buffered:
+            self._handle_event(cursor, message, now)
+        if needs_refetch:
             self._check(cursor, now)
 
     def _deliver(self, message: Message) -> None:

@@ -154,10 +154,10 @@ def parse(url: str) -> Address:
 
 def preferred(addresses: Sequence[Address]) -> Address:
     """Return the first address, with the others as its fallbacks. Raises ``ConfigError`` if there are none."""
-    ways = [way for address in addresses for way in address.ways]
-    if not ways:
+    candidates = [candidate for address in addresses for candidate in address.ways]
+    if not candidates:
         raise ConfigError("no address to connect to")
-    first, *others = (msgspec.structs.replace(way, others=()) for way in dict.fromkeys(ways))
+    first, *others = (msgspec.structs.replace(candidate, others=()) for candidate in dict.fromkeys(candidates))
     return msgspec.structs.replace(first, others=tuple(others))
 
 
@@ -165,32 +165,32 @@ def _kcp(url: str) -> Address:
     """Parse a kcp URL. Error messages omit the query, because it contains secrets."""
     plain, _, query = url.partition("?")
     pairs = dict(parse_qsl(query.replace("+", "%2B"), keep_blank_values=True))  # A passphrase may contain "+".
-    form = pairs.pop("form", "binary")
+    encoding = pairs.pop("form", "binary")
     for name in pairs:
         if name not in KCP_KEYS:
             raise ConfigError(f"{plain}: unknown kcp option {name}; expected {', '.join(sorted(KCP_KEYS))} or form")
     if not pairs.get("mtu", "1400").isdecimal():
         raise ConfigError(f"{plain}: mtu must be a number of bytes")
-    return msgspec.structs.replace(_parse(f"{plain}?form={form}"), kcp=tuple(sorted(pairs.items())))
+    return msgspec.structs.replace(_parse(f"{plain}?form={encoding}"), kcp=tuple(sorted(pairs.items())))
 
 
 def _parse(url: str) -> Address:
     parts = urlsplit(url)
     query = parse_qs(parts.query)
-    form = query.pop("form", ["binary"])[-1]
+    encoding = query.pop("form", ["binary"])[-1]
     # Query parsing turns "+" into a space, and fingerprints never contain spaces.
     key = query.get("key", [""])[-1].replace(" ", "+") if parts.scheme in ("tcp", "udp", "unix") else ""
     if key and key != FIRST_USE and not _FINGERPRINT.fullmatch(key):
         raise ConfigError(f"{url}: key must be SHA256: and 43 letters, as relay key show prints it, or {FIRST_USE}")
-    if parts.scheme == "udp" and form != "binary":
+    if parts.scheme == "udp" and encoding != "binary":
         raise ConfigError(f"{url}: udp supports only form=binary")
-    if form not in FORMS:
-        raise ConfigError(f"{url}: form must be binary or json, not {form!r}")
+    if encoding not in FORMS:
+        raise ConfigError(f"{url}: form must be binary or json, not {encoding!r}")
     if parts.scheme == "unix":
         path = parts.netloc + parts.path
         if not path:
             raise ConfigError(f"{url}: the path of the socket is missing")
-        return Address("unix", "", 0, path, form, key)
+        return Address("unix", "", 0, path, encoding, key)
     if parts.scheme not in DEFAULT_PORTS:
         raise ConfigError(
             f"{url}: the address must begin with tcp://, tls://, unix:, udp://, kcp://, quic://, ws://, wss:// or auto://"
@@ -209,7 +209,7 @@ def _parse(url: str) -> Address:
         path = (parts.path or "/ws") + (f"?{rest}" if rest else "")
     elif parts.path not in ("", "/"):
         raise ConfigError(f"{url}: a {parts.scheme} address has no path")
-    return Address(parts.scheme, parts.hostname, port or DEFAULT_PORTS[parts.scheme], path, form, key)
+    return Address(parts.scheme, parts.hostname, port or DEFAULT_PORTS[parts.scheme], path, encoding, key)
 
 
 class ReconnectPolicy:
@@ -237,11 +237,11 @@ class ReconnectPolicy:
     def ways(self, now: float) -> list[Address]:
         """Return the next address and its fallbacks, in the order in which to try them."""
         address = self.address
-        ways = list(address.ways)
+        candidates = list(address.ways)
         if self._worked is not None and self._worked[0] == address and now < self._worked[2]:
-            ways.remove(self._worked[1])
-            ways.insert(0, self._worked[1])
-        return ways
+            candidates.remove(self._worked[1])
+            candidates.insert(0, self._worked[1])
+        return candidates
 
     def answered(self, way: Address, now: float) -> None:
         """Record the transport on which the handshake succeeded."""
@@ -310,7 +310,7 @@ class ReconnectPolicy:
             return None  # A newer server may advertise schemes that this client does not know.
         if address.protection < self._protection:
             return None
-        form = self.addresses[0].form
-        if "form=" in url or any(way.scheme == "udp" for way in address.ways):
+        encoding = self.addresses[0].form
+        if "form=" in url or any(candidate.scheme == "udp" for candidate in address.ways):
             return address
-        return msgspec.structs.replace(address, form=form)
+        return msgspec.structs.replace(address, form=encoding)

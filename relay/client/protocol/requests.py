@@ -149,7 +149,7 @@ class Requests:
         try:
             self._outbound.offer(outgoing, now, forced=forced)
         except Full:
-            self._forget(request)
+            self._remove(request)
             raise
         return request
 
@@ -177,7 +177,7 @@ class Requests:
         """Withdraw an internal request, and return True if it had not been sent."""
         sent = request.outgoing.sent
         self._outbound.withdraw(request.outgoing)
-        self._forget(request)
+        self._remove(request)
         return not sent
 
     def asked(self, seq: int) -> Message | None:
@@ -198,7 +198,7 @@ class Requests:
                 self._effects.append(Progress(request.waiter, message))
             request.partial = message
             return
-        self._forget(request)
+        self._remove(request)
         if message.kind == kinds.ERROR:
             self._settle(request, error_of(message), now)
         else:
@@ -218,7 +218,7 @@ class Requests:
         message = outgoing.message
         request = self._table.get(message.seq)
         if request is not None and request.outgoing is outgoing:
-            self._forget(request)
+            self._remove(request)
             self._settle(request, error, now)
         elif message.kind == kinds.REPLY:
             self.tell(error_message(message.seq, error), now, bound=True, forced=True)
@@ -231,19 +231,19 @@ class Requests:
         Each request's ``fate``, described in the module docstring, determines what happens to it. Call
         ``SendQueue.renew`` before this method.
         """
-        again = []
+        to_resend = []
         for request in list(self._table.values()):
             if request.fate == "drop":
-                self._forget(request)
+                self._remove(request)
             elif request.fate == "done":
-                self._forget(request)
+                self._remove(request)
                 self._settle(request, Message(kinds.REPLY), now)
             elif request.outgoing.sent and request.fate == "again":
-                again.append(request)
+                to_resend.append(request)
             elif request.outgoing.sent:
-                self._forget(request)
+                self._remove(request)
                 self._settle(request, ConnectionClosed("the session ended before the answer came"), now)
-        return again
+        return to_resend
 
     def again(self, requests: list[Request], now: float) -> None:
         """Resend ``requests`` in the new session."""
@@ -260,7 +260,7 @@ class Requests:
         text = "the client is closed" + (f": {error}" if error is not None else "")
         self.closed = ConnectionClosed(text, temporary=False, outcome="not_done")
         for request in list(self._table.values()):
-            self._forget(request)
+            self._remove(request)
             if request.fate == "done":
                 self._settle(request, Message(kinds.REPLY), 0.0)
             elif request.waiter is not None:
@@ -284,7 +284,7 @@ class Requests:
         bare = Message(message.kind, message.name, b"", message.codec, message.flags, message.seq, message.fields)
         return UnackedFrame(message, _ADDED_BYTES + len(encode_frame(bare)) + len(message.body), bound=bound)
 
-    def _forget(self, request: Request) -> None:
+    def _remove(self, request: Request) -> None:
         request.deadline.cancel()
         del self._table[request.outgoing.message.seq]
         if request.waiter is not None:
@@ -300,7 +300,7 @@ class Requests:
 
     def _withdraw(self, request: Request, now: float) -> None:
         message = request.outgoing.message
-        self._forget(request)
+        self._remove(request)
         if request.outgoing.sent:
             if message.kind == kinds.PULL:
                 self.tell(Message(kinds.CANCEL, seq=message.seq), now, bound=True, forced=True)

@@ -50,7 +50,7 @@ class SendQueue:
         self._effects = effects
         self._too_large = too_large
         self._queue: deque[UnackedFrame] = deque()
-        self._aside: deque[UnackedFrame] = deque()
+        self._suspended: deque[UnackedFrame] = deque()
         self._ready = False
         self._writable = True
 
@@ -137,10 +137,10 @@ class SendQueue:
         """
         assert self.ledger is not None
         self.ledger.acknowledge(received)
-        over = stale((*self.ledger.kept, *self._queue), now)
+        expired = stale((*self.ledger.kept, *self._queue), now)
         skipped = 0
         for outgoing in self.ledger.kept:
-            if outgoing in over:
+            if outgoing in expired:
                 skipped += 1
                 continue
             self._skip(skipped)
@@ -148,16 +148,16 @@ class SendQueue:
             # These frames are already counted, so they must not go out of band on the new transport.
             self._effects.append(Send(counted(outgoing.message, self.apart)))
         self._skip(skipped)
-        self._begin(over, now)
+        self._begin(expired, now)
 
     def _skip(self, frames: int) -> None:
         """Tell the server to count ``frames`` more frames as received. They are stale and will not be resent."""
         if frames:
             self._effects.append(Send(Message(kinds.PONG, fields={kinds.SKIPPED: frames})))
 
-    def _begin(self, over: set[UnackedFrame], now: float) -> None:
-        """Withdraw the frames in ``over`` and start sending."""
-        for outgoing in over:
+    def _begin(self, expired: set[UnackedFrame], now: float) -> None:
+        """Withdraw the frames in ``expired`` and start sending."""
+        for outgoing in expired:
             self.withdraw(outgoing)
         self._ready = True
         self.flush(now)
@@ -177,7 +177,7 @@ class SendQueue:
         for outgoing in self._queue:
             if outgoing.bound:
                 outgoing.dropped = True
-        self._aside = deque(each for each in self._queue if not each.dropped)
+        self._suspended = deque(each for each in self._queue if not each.dropped)
         self._queue = deque()
         self.queued_frames = self.queued_bytes = 0
         return lost
@@ -187,15 +187,19 @@ class SendQueue:
 
         They are sent after any frames that have been offered since :meth:`renew`.
         """
-        for outgoing in self._aside:
+        for outgoing in self._suspended:
             if not outgoing.dropped:
                 self._append(outgoing)
-        self._aside = deque()
+        self._suspended = deque()
         self._begin(stale(self._queue, now), now)
 
     def _window(self, outgoing: UnackedFrame) -> bool:
-        ledger = self.ledger
-        if ledger is None or not ledger.kept or ledger.kept_bytes + outgoing.size <= self._options.unacked_bytes_max:
+        resume_buffer = self.ledger
+        if (
+            resume_buffer is None
+            or not resume_buffer.kept
+            or resume_buffer.kept_bytes + outgoing.size <= self._options.unacked_bytes_max
+        ):
             return True
         self.blocked = True
         return False

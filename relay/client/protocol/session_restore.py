@@ -53,13 +53,13 @@ class SessionRestorer:
     def again(self, now: float) -> None:
         """Repeat the remembered ``bind`` and ``will`` requests in a new session."""
         if self._bound is not None:
-            self._ask(handshake.write(kinds.BIND, self._bound), "bind", now)
+            self._request(handshake.write(kinds.BIND, self._bound), "bind", now)
         if self._will is not None:
-            self._ask(msgspec.structs.replace(self._will, seq=0), "will", now)
+            self._request(msgspec.structs.replace(self._will, seq=0), "will", now)
 
-    def _ask(self, message: Message, what: str, now: float) -> None:
+    def _request(self, message: Message, description: str, now: float) -> None:
         def answered(result: Message | RelayError, now: float) -> None:
             if isinstance(result, RelayError):
-                self._effects.append(Notice(what, result))
+                self._effects.append(Notice(description, result))
 
         self._requests.ask(message, None, now, fate="drop", forced=True, answer=answered)

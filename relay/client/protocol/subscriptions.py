@@ -33,7 +33,7 @@ AGAIN_S: Final = 0.25
 """The delay before trying again to resubscribe. It is long enough for a cluster to elect a new leader."""
 
 
-class _Wanted(msgspec.Struct, Generic[Options], eq=False):
+class _ListenerRequest(msgspec.Struct, Generic[Options], eq=False):
     listener: Any
     options: Options
     pending: Deadline | None = None  # Set until the first confirmation or rejection.
@@ -43,11 +43,11 @@ class _Wanted(msgspec.Struct, Generic[Options], eq=False):
 
 class _Entry(msgspec.Struct, Generic[Options], eq=False):
     name: str
-    wanted: dict[Any, _Wanted[Options]] = {}
+    wanted: dict[Any, _ListenerRequest[Options]] = {}
     known: Options | None = None
     request: Request | None = None
     asked: Options | None = None
-    covers: tuple[_Wanted[Options], ...] = ()
+    covers: tuple[_ListenerRequest[Options], ...] = ()
     expired: bool = False  # Whether it is waiting for a listener's new token.
 
 
@@ -187,7 +187,7 @@ class InterestRegistry(Generic[Options]):
             entry = self._entries[name] = _Entry(name)
             self._table.add(name, entry)
         pending = self._deadlines.add(now + self._timeout_s, lambda now: self._expire(name, listener, now))
-        entry.wanted[listener] = _Wanted(listener, options, pending, renews)
+        entry.wanted[listener] = _ListenerRequest(listener, options, pending, renews)
         entry.expired = False
         self._sync(entry, now)
 
@@ -199,8 +199,8 @@ class InterestRegistry(Generic[Options]):
         entry = self._entries.get(name)
         if entry is not None and listener in entry.wanted:
             # Move it to the end, because the most recent token is the one that is sent.
-            wanted = entry.wanted[listener] = entry.wanted.pop(listener)
-            wanted.options, wanted.updated, entry.expired = options, True, False
+            listener_request = entry.wanted[listener] = entry.wanted.pop(listener)
+            listener_request.options, listener_request.updated, entry.expired = options, True, False
             self._sync(entry, now)
 
     def leave(self, name: str, listener: Any, waiter: Any, now: float) -> None:
@@ -230,8 +230,8 @@ class InterestRegistry(Generic[Options]):
             return
         entry.known = None
         if entry.request is None and not self._await_token(entry, error):
-            for wanted in list(entry.wanted.values()):
-                self._refuse(entry, wanted, error)
+            for listener_request in list(entry.wanted.values()):
+                self._refuse(entry, listener_request, error)
             self._release(entry, None, 0.0)
 
     def renewed(self, now: float) -> None:
@@ -246,18 +246,18 @@ class InterestRegistry(Generic[Options]):
         for entry in self._entries.values():
             if entry.known is not None:
                 entry.known = None
-                self._ask_release(entry.name, None, now)
+                self._send_release(entry.name, None, now)
 
     def close(self, error: RelayError | None) -> None:
         """End every listener because the client has closed."""
         for entry in self._entries.values():
-            for wanted in entry.wanted.values():
-                if wanted.pending is not None:
-                    wanted.pending.cancel()
+            for listener_request in entry.wanted.values():
+                if listener_request.pending is not None:
+                    listener_request.pending.cancel()
                     refusal = ConnectionClosed("the client is closed" + (f": {error}" if error is not None else ""))
-                    self._effects.append(Reject(wanted.listener, refusal))
+                    self._effects.append(Reject(listener_request.listener, refusal))
                 else:
-                    self._effects.append(Ended(wanted.listener, error))
+                    self._effects.append(Ended(listener_request.listener, error))
         self._entries = {}
         self._table = PatternTable()
 
@@ -300,42 +300,44 @@ class InterestRegistry(Generic[Options]):
     ) -> None:
         covers, entry.covers = entry.covers, ()
         entry.request = None
-        here = [each for each in covers if entry.wanted.get(each.listener) is each]
+        current = [each for each in covers if entry.wanted.get(each.listener) is each]
         if isinstance(result, Message):
             entry.known = entry.asked
             observer = self._get_observer()
             if observer is not None:
                 observer.confirmed(entry.name, sent, result, now)
-            for each in here:
+            for each in current:
                 if each.pending is not None:
                     self._confirm(each, result)
                 else:
                     self._effects.append(Renewed(each.listener, result))
-        elif isinstance(result, Unavailable) and result.temporary and any(each.pending is None for each in here):
+        elif isinstance(result, Unavailable) and result.temporary and any(each.pending is None for each in current):
             self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._sync(entry, now))
             return
         elif self._await_token(entry, result):
             return
         else:
-            for each in here:
+            for each in current:
                 self._refuse(entry, each, result)
-            if not here:
+            if not current:
                 entry.known = entry.asked  # Removing an unneeded option failed; do not retry.
         if entry.wanted:
             self._sync(entry, now)
         elif self._entries.get(entry.name) is entry:
             self._release(entry, None, now)
 
-    def _confirm(self, wanted: _Wanted[Options], reply: Message | None) -> None:
-        assert wanted.pending is not None
-        wanted.pending.cancel()
-        wanted.pending = None
-        self._effects.append(Resolve(wanted.listener, reply))
+    def _confirm(self, listener_request: _ListenerRequest[Options], reply: Message | None) -> None:
+        assert listener_request.pending is not None
+        listener_request.pending.cancel()
+        listener_request.pending = None
+        self._effects.append(Resolve(listener_request.listener, reply))
 
-    def _refuse(self, entry: _Entry[Options], wanted: _Wanted[Options], error: RelayError) -> None:
-        first = wanted.pending is not None
-        _remove(entry, wanted.listener)
-        self._effects.append(Reject(wanted.listener, error) if first else Ended(wanted.listener, error))
+    def _refuse(self, entry: _Entry[Options], listener_request: _ListenerRequest[Options], error: RelayError) -> None:
+        first = listener_request.pending is not None
+        _remove(entry, listener_request.listener)
+        self._effects.append(
+            Reject(listener_request.listener, error) if first else Ended(listener_request.listener, error)
+        )
 
     def _release(self, entry: _Entry[Options], waiter: Any, now: float) -> None:
         """Remove an entry that has lost its last listener, and notify the server if necessary."""
@@ -349,11 +351,11 @@ class InterestRegistry(Generic[Options]):
             server_knows = not self._requests.forget(entry.request) or server_knows
             entry.request = None
         if server_knows:
-            self._ask_release(entry.name, waiter, now)
+            self._send_release(entry.name, waiter, now)
         elif waiter is not None:
             self._effects.append(Resolve(waiter, None))
 
-    def _ask_release(self, name: str, waiter: Any, now: float) -> None:
+    def _send_release(self, name: str, waiter: Any, now: float) -> None:
         def answered(result: Message | RelayError, now: float) -> None:
             if waiter is None:
                 return
@@ -367,9 +369,9 @@ class InterestRegistry(Generic[Options]):
 
     def _expire(self, name: str, listener: Any, now: float) -> None:
         entry = self._entries[name]
-        wanted = entry.wanted[listener]
+        listener_request = entry.wanted[listener]
         sent = entry.request is not None and entry.request.outgoing.sent
-        wanted.pending = None
+        listener_request.pending = None
         _remove(entry, listener)
         error = DeadlineExceeded("no answer in time", outcome="unknown" if sent else "not_done")
         self._effects.append(Reject(listener, error))
@@ -378,9 +380,9 @@ class InterestRegistry(Generic[Options]):
 
 
 def _remove(entry: _Entry[Options], listener: Any) -> None:
-    wanted = entry.wanted.pop(listener)
-    if wanted.pending is not None:
-        wanted.pending.cancel()
+    listener_request = entry.wanted.pop(listener)
+    if listener_request.pending is not None:
+        listener_request.pending.cancel()
 
 
 def subscriptions(

@@ -40,8 +40,8 @@ def in_turn(places: Iterable[str]) -> list[str]:
     found = list(dict.fromkeys(places))
     first = [each for each in found if (":" in each) == (":" in found[0])]
     others = [each for each in found if each not in first]
-    turns = (each for pair in zip_longest(first, others) for each in pair if each is not None)
-    return list(turns)[:PLACES_MAX]
+    interleaved = (each for pair in zip_longest(first, others) for each in pair if each is not None)
+    return list(interleaved)[:PLACES_MAX]
 
 
 class DatagramOpening:

@@ -121,7 +121,7 @@ class QuicConnection:
         # Resumption skips certificate checks, so a ticket is valid only for the trust settings that obtained it.
         self._ticket_key = f"{address.host}:{address.port} {config.server_name} {files.ca} {files.certificate}"
         config.session_ticket = _ticket(self._ticket_key)
-        self._apart = address.apart
+        self._out_of_band = address.apart
         self._early = config.session_ticket is not None
         self._runtime = runtime
         self._adapter = adapter
@@ -138,7 +138,7 @@ class QuicConnection:
         )
         self.resumed = self.early = False
         self._prefaced = False
-        self._held: list[Message] = []
+        self._buffered: list[Message] = []
         self._unanswered = 0
         self._full = False
         self._closing = False
@@ -187,7 +187,7 @@ class QuicConnection:
         if self._closed or self._closing:
             return
         link = self.link
-        if not self._apart:
+        if not self._out_of_band:
             link.write(data)
         elif not self._prefaced:
             self._prefaced = True
@@ -214,16 +214,16 @@ class QuicConnection:
     def received(self, data: bytes) -> None:
         """Handle data from the session's stream."""
         self._adapter.received(data)
-        if self._held and self._adapter.ready:
-            held, self._held = self._held, []
-            for message in held:
+        if self._buffered and self._adapter.ready:
+            buffered, self._buffered = self._buffered, []
+            for message in buffered:
                 self._adapter.apart(message)
 
     def apart(self, message: Message) -> None:
         """Handle an out-of-band message, buffering it if it arrived before the welcome."""
-        if self._held or not self._adapter.ready:
-            if len(self._held) < HELD_MAX:
-                self._held.append(message)
+        if self._buffered or not self._adapter.ready:
+            if len(self._buffered) < HELD_MAX:
+                self._buffered.append(message)
             else:
                 self.link.dropped += 1
             return
@@ -232,7 +232,7 @@ class QuicConnection:
     def confirmed(self, resumed: bool, early: bool) -> None:
         """Handle the completed handshake, which has authenticated the server."""
         self.resumed, self.early = resumed, early
-        if self._apart and not self.link.connection.datagram_bytes_max:
+        if self._out_of_band and not self.link.connection.datagram_bytes_max:
             self._end("the server accepts no QUIC datagrams; add ?form=json to the address, which needs none")
         elif self._early:
             self._adapter.reached()
@@ -249,7 +249,7 @@ class QuicConnection:
 
     def _write_frames(self, data: bytes) -> None:
         """Write length-prefixed frames to the stream. Frames marked as out of band are sent separately instead."""
-        link, apart = self.link, self._apart
+        link, out_of_band = self.link, self._out_of_band
         start = at = 0
         end = len(data)
         while at < end:
@@ -257,9 +257,9 @@ class QuicConnection:
             flags = int.from_bytes(data[at + LENGTH_BYTES + FLAGS_AT : at + LENGTH_BYTES + FLAGS_AT + 2])
             at += LENGTH_BYTES + int.from_bytes(data[at : at + LENGTH_BYTES])
             # Fast path: few frames have these flags, so the rest are not decoded.
-            if flags & apart:
+            if flags & out_of_band:
                 message = decode_frame(data[frame + LENGTH_BYTES : at])
-                if is_loose(message, apart):
+                if is_loose(message, out_of_band):
                     link.write(data[start:frame])
                     link.send_apart(data[frame:at], latest_key(message))
                     start = at

@@ -33,7 +33,7 @@ class SecureFraming:
         self._address = address
         self._known = options.known
         self._failed: RelayError | None = None
-        self._held = b""
+        self._buffered = b""
         self._handshake = ClientHandshake(random_bytes(32), self._trusts, options.private)
         self._sealer: StreamSealer | None = None
         self._opener: StreamOpener | None = None
@@ -71,15 +71,15 @@ class SecureFraming:
 
     def _answered(self, data: bytes) -> bytes:
         """Parse the server's handshake response, and return the data after it."""
-        self._held += data
-        length = int.from_bytes(self._held[:LENGTH_BYTES])
-        if len(self._held) < LENGTH_BYTES + length or len(self._held) < LENGTH_BYTES:
+        self._buffered += data
+        length = int.from_bytes(self._buffered[:LENGTH_BYTES])
+        if len(self._buffered) < LENGTH_BYTES + length or len(self._buffered) < LENGTH_BYTES:
             if length > MESSAGE_BYTES_MAX:
                 raise RemoteProtocolError(
                     "the server does not answer with the secure channel (docs/integrations/secure-channel.md)"
                 )
             return b""
-        answer, rest = self._held[LENGTH_BYTES : LENGTH_BYTES + length], self._held[LENGTH_BYTES + length :]
+        answer, rest = self._buffered[LENGTH_BYTES : LENGTH_BYTES + length], self._buffered[LENGTH_BYTES + length :]
         finish = self._handshake.receive(answer)
         keys = self._handshake.keys
         assert keys is not None

@@ -83,18 +83,18 @@ class UdpConnection:
         """Handle a datagram. Invalid ones are ignored, because anyone could have sent them."""
         if self._closed or not datagram:
             return
-        what = datagram[0]
+        packet_type = datagram[0]
         try:
-            if what == packets.PACKET and self.link is not None and datagram[: packets.HEAD_BYTES] == self._head:
+            if packet_type == packets.PACKET and self.link is not None and datagram[: packets.HEAD_BYTES] == self._head:
                 self._packet(datagram)
-            elif what == packets.RETRY and self.link is None:
+            elif packet_type == packets.RETRY and self.link is None:
                 nonce, cookie = packets.decode_retry(datagram)
                 if nonce == self._nonce and cookie != self._cookie:
                     self._cookie = cookie
                     self._send_handshake()
-            elif what == packets.ACCEPT and self.link is None:
+            elif packet_type == packets.ACCEPT and self.link is None:
                 self._accepted(packets.decode_accept(datagram))
-            elif what == packets.GONE and self.link is not None and datagram[1:] == self._head[1:]:
+            elif packet_type == packets.GONE and self.link is not None and datagram[1:] == self._head[1:]:
                 self._end("the server does not know this connection any more")
         except RemoteProtocolError:
             return

@@ -78,7 +78,7 @@ class WebSocketFraming:
             if not self.ready:
                 data = self._handshake(data)
             if data:
-                self._take(data, messages)
+                self._receive_frames(data, messages)
         except RelayError as error:
             self.failed = error
         return messages
@@ -93,7 +93,7 @@ class WebSocketFraming:
     def _control(self, opcode: int, payload: bytes) -> bytes:
         return websocket.client_frame(opcode, payload, self._random_bytes(4))
 
-    def _take(self, data: bytes, messages: list[Message]) -> None:
+    def _receive_frames(self, data: bytes, messages: list[Message]) -> None:
         for opcode, payload in self._machine.receive(data):
             if opcode == self._opcode:
                 messages.append(self._read(payload))

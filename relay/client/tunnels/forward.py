@@ -122,7 +122,7 @@ class Forwards:
     def __init__(
         self,
         client: Client,
-        on_visit: Callable[[str, AccessRecord], object] = lambda name, visit: None,
+        on_visit: Callable[[str, AccessRecord], object] = lambda name, record: None,
         on_path: Callable[[Forward, str], object] = lambda forward, path: None,
     ) -> None:
         self._client = client
@@ -154,7 +154,7 @@ class Forwards:
             raise errors.ConfigError(f"two services have the name {name}")
         if not self._services:
             self._stops.append(self._client.on_direct(self._called, accept=self._accepts))
-        self._services[name] = LocalService(exposure, self._tasks.spawn, lambda visit: self._on_visit(name, visit))
+        self._services[name] = LocalService(exposure, self._tasks.spawn, lambda record: self._on_visit(name, record))
         return name
 
     async def forward(self, forward: Forward, port: int | None = None) -> int:
@@ -170,22 +170,22 @@ class Forwards:
             Refused: If the other client does not offer the service to this user.
             ConfigError: If the local address cannot be bound.
         """
-        loop, (host, given) = asyncio.get_running_loop(), target_of(forward.listen)
-        caller = _Caller(lambda: self._call(forward), lambda visit: self._on_visit(str(forward.name), visit))
+        loop, (host, configured_port) = asyncio.get_running_loop(), target_of(forward.listen)
+        caller = _Caller(lambda: self._call(forward), lambda record: self._on_visit(str(forward.name), record))
         await caller.joined()
 
         def accept() -> asyncio.Protocol:
             return _Accepted(caller, self._tasks)
 
         try:
-            if given:
-                server = await loop.create_server(accept, host, given if port is None else port)
+            if configured_port:
+                server = await loop.create_server(accept, host, configured_port if port is None else port)
             else:
                 server = await loop.create_unix_server(accept, host)
         except OSError as error:
             raise errors.ConfigError(f"cannot listen on {target_of(forward.listen)}: {reason_of(error)}") from None
         self._stops.append(server.close)
-        return int(server.sockets[0].getsockname()[1]) if given else 0
+        return int(server.sockets[0].getsockname()[1]) if configured_port else 0
 
     def stop_accepting(self) -> None:
         """Stop accepting conversations and connections. Open ones continue."""
@@ -206,10 +206,10 @@ class Forwards:
     def _service(self, user: str, info: object) -> LocalService | None:
         name = info.get(PUSH) if isinstance(info, dict) else None
         service = self._services.get(name) if isinstance(name, str) else None
-        return service if service is not None and _among(user, service.exposure.to) else None
+        return service if service is not None and _matches_user(user, service.exposure.to) else None
 
-    def _accepts(self, ring: CallInvite) -> bool:
-        return self._service(ring.user, ring.info) is not None
+    def _accepts(self, invite: CallInvite) -> bool:
+        return self._service(invite.user, invite.info) is not None
 
     def _called(self, direct: Direct) -> None:
         service = self._service(direct.user, direct.info)
@@ -285,7 +285,7 @@ class _Accepted(asyncio.Protocol):
             local.eof_received()
 
 
-def _among(user: str, users: Iterable[str]) -> bool:
+def _matches_user(user: str, users: Iterable[str]) -> bool:
     return "**" in users or (bool(user) and user in users)
 
 

@@ -132,7 +132,7 @@ class _MuxConnection(asyncio.Protocol):
 
             self._secure = SecureFraming(_Raw(hello), address, options.secure, os.urandom)
 
-    def abort(self, why: RelayError | None = None) -> None:
+    def abort(self, reason: RelayError | None = None) -> None:
         """Abort the connection and detach it from the multiplexer."""
         transport, self._transport = self._transport, None
         if transport is not None:
@@ -140,7 +140,7 @@ class _MuxConnection(asyncio.Protocol):
             if self._answer is None:
                 self._mux.pipe.detach()
         if not self.greeted.is_set():
-            self.refusal = why or Unavailable(
+            self.refusal = reason or Unavailable(
                 f"{self._address} rejected the tunnel connection; tunnels do not work through an HTTP proxy"
             )
         self.greeted.set()

@@ -37,7 +37,7 @@ class Target(NamedTuple):
 
 def target_of(text: str | int) -> Target:
     """Parse ``PORT``, ``HOST:PORT``, ``unix:PATH`` or ``http://HOST[:PORT]``. Raises ``ConfigError``."""
-    given = text = str(text).strip()
+    original = text = str(text).strip()
     if text.startswith(UNIX) and text != UNIX:
         return Target(text.removeprefix(UNIX), 0)
     scheme, is_url, rest = text.partition("://")
@@ -45,17 +45,17 @@ def target_of(text: str | int) -> Target:
         text, _, path = rest.partition("/")
         if scheme.lower() != "http":
             raise ConfigError(
-                f"{given}: a tunnel cannot connect with {scheme}; give the service's HOST:PORT, which for an http "
+                f"{original}: a tunnel cannot connect with {scheme}; give the service's HOST:PORT, which for an http "
                 "tunnel must not use TLS"
             )
         if path:
-            raise ConfigError(f"{given}: a tunnel exposes the whole service; remove the path, or use --path /{path}")
+            raise ConfigError(f"{original}: a tunnel exposes the whole service; remove the path, or use --path /{path}")
         if text.endswith("]") or ":" not in text:
             text += ":80"
     host, _, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) <= 65_535 and _HOST.match(host)):
-        raise ConfigError(f"expected PORT, HOST:PORT or unix:PATH, got {given!r}")
+        raise ConfigError(f"expected PORT, HOST:PORT or unix:PATH, got {original!r}")
     return Target(host or LOOPBACK, int(port))
 
 

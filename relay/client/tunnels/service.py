@@ -117,7 +117,7 @@ class LocalService:
                 errors.append(error)
         raise errors[0]
 
-    async def _join(self, stream: Stream, local: LocalConnection, visitor: str) -> None:
+    async def _join(self, stream: Stream, local: LocalConnection, client_address: str) -> None:
         loop, (host, port) = asyncio.get_running_loop(), self.target
         try:
             async with asyncio.timeout(CONNECT_S):
@@ -126,13 +126,13 @@ class LocalService:
                 else:
                     await loop.create_unix_connection(lambda: local, host)
         except OSError as error:
-            why = f"{self.target}: {reason_of(error)}"
-            stream.reset(why)
+            reason = f"{self.target}: {reason_of(error)}"
+            stream.reset(reason)
             if self._seen is not None:
-                self._seen(AccessRecord(visitor, error=why))
+                self._seen(AccessRecord(client_address, error=reason))
         else:
             if self._seen is not None and self.exposure.kind != "http":
-                self._seen(AccessRecord(visitor))
+                self._seen(AccessRecord(client_address))
 
 
 class _Requests:
@@ -142,24 +142,30 @@ class _Requests:
     alternate, and it is enough to inspect the first chunk of each.
     """
 
-    def __init__(self, seen: Callable[[AccessRecord], object], visitor: str) -> None:
+    def __init__(self, seen: Callable[[AccessRecord], object], client_address: str) -> None:
         self._seen = seen
-        self._visitor = visitor
-        self._asked: AccessRecord | None = None
+        self._client_address = client_address
+        self._pending_record: AccessRecord | None = None
         self._upgraded = False
 
     def inwards(self, data: bytes) -> None:
-        found = None if self._asked or self._upgraded else _REQUEST.match(data)
+        found = None if self._pending_record or self._upgraded else _REQUEST.match(data)
         if found is not None:
             forwarded = _FORWARDED.search(data, 0, data.find(b"\r\n\r\n") + 2)
-            visitor = forwarded[1].decode() if forwarded else self._visitor
-            self._asked = AccessRecord(visitor, b" ".join(found.groups()).decode(), seconds=time.monotonic())
+            client_address = forwarded[1].decode() if forwarded else self._client_address
+            self._pending_record = AccessRecord(
+                client_address, b" ".join(found.groups()).decode(), seconds=time.monotonic()
+            )
 
     def outwards(self, data: bytes) -> None:
-        found = _ANSWER.match(data) if self._asked else None
-        if found is not None and self._asked is not None and (found[1] == b"101" or not found[1].startswith(b"1")):
-            asked, self._asked, self._upgraded = self._asked, None, found[1] == b"101"
-            self._seen(asked._replace(status=int(found[1]), seconds=time.monotonic() - asked.seconds))
+        found = _ANSWER.match(data) if self._pending_record else None
+        if (
+            found is not None
+            and self._pending_record is not None
+            and (found[1] == b"101" or not found[1].startswith(b"1"))
+        ):
+            record, self._pending_record, self._upgraded = self._pending_record, None, found[1] == b"101"
+            self._seen(record._replace(status=int(found[1]), seconds=time.monotonic() - record.seconds))
 
 
 def reason_of(error: OSError) -> str:

@@ -1,6 +1,6 @@
 """Keeps a client's tunnels open across lost connections and node restarts.
 
-One task (``_keep``) repeatedly reconciles the actual state with the desired one. The tunnels' streams share one
+One task (``_maintain``) repeatedly reconciles the actual state with the desired one. The tunnels' streams share one
 multiplexed connection to the node. If that connection is lost, the streams continue on a new one.
 
 If the client reconnects to a node that has no record of its tunnels, all tunnels are reopened there with the same names
@@ -108,7 +108,7 @@ class Tunnels:
             self._client.on_push(f"{PREFIX}.closed", self._closed_by_node).stop,
             self._client.on_call(f"{PREFIX}.asked", self._handle_open_command),
         ]
-        self._tasks.spawn(self._keep())
+        self._tasks.spawn(self._maintain())
         self._tasks.spawn(self._tick())
         return self
 
@@ -131,7 +131,7 @@ class Tunnels:
             raise errors.ConfigError("a service restricted to certain users needs Forwards.offer, not a tunnel")
         number = next(self._numbers)
         on_visit = self._on_visit
-        seen = None if on_visit is None else lambda visit: on_visit(tunnel, visit)
+        seen = None if on_visit is None else lambda record: on_visit(tunnel, record)
         tunnel: Tunnel = Tunnel(number, exposure.wanted(), LocalService(exposure, self._tasks.spawn, seen))
         self.tunnels[number] = self._services.tunnels[number] = tunnel
         try:
@@ -155,7 +155,7 @@ class Tunnels:
 
     # --- reconciliation ---------------------------------------------------------------------------------------------
 
-    async def _keep(self) -> None:
+    async def _maintain(self) -> None:
         backoff = Backoff(LOOK_S, AGAIN_S_MAX)
         while self._client.state != "closed":
             try:
@@ -166,25 +166,25 @@ class Tunnels:
                 log.info("tunnels: %s", error)
                 backoff.increase()
             await asyncio.sleep(backoff.delay_s)
-        why = await self._client.wait_closed()
+        reason = await self._client.wait_closed()
         for tunnel in list(self.tunnels.values()):
-            self._end(tunnel, why or errors.ConnectionClosed("the client is closed"))
+            self._end(tunnel, reason or errors.ConnectionClosed("the client is closed"))
 
     async def _step(self) -> None:
-        client, carrier = self._client, self._mux_session
+        client, mux_session = self._client, self._mux_session
         session = client.welcome.session, client.welcome.node
-        if carrier is None or carrier.mux.over or session != self._leased_in:
-            carrier = await self._lease()
+        if mux_session is None or mux_session.mux.over or session != self._leased_in:
+            mux_session = await self._lease()
             self._leased_in = session
-        if not carrier.attached:
+        if not mux_session.attached:
             try:
-                await carrier.connect(client.address)
+                await mux_session.connect(client.address)
             except errors.Gone:
                 self._leased_in = None
                 raise
         for tunnel in list(self.tunnels.values()):
-            if tunnel.carrier is not carrier:
-                await self._open(tunnel, carrier)
+            if tunnel.carrier is not mux_session:
+                await self._open(tunnel, mux_session)
             elif tunnel.healthy != tunnel.told_healthy:
                 healthy = tunnel.healthy
                 await client.call(f"{PREFIX}.health", {"number": tunnel.number, "healthy": healthy})
@@ -213,20 +213,20 @@ class Tunnels:
         self._mux_session = ClientMuxSession(lease, self._services, self._client.options)
         return self._mux_session
 
-    async def _open(self, tunnel: Tunnel, carrier: ClientMuxSession) -> None:
+    async def _open(self, tunnel: Tunnel, mux_session: ClientMuxSession) -> None:
         try:
-            asked = {"number": tunnel.number, "wanted": tunnel.wanted}
-            granted = _read(await self._client.call(f"{PREFIX}.open", asked), TunnelGrant)
+            request = {"number": tunnel.number, "wanted": tunnel.wanted}
+            granted = _read(await self._client.call(f"{PREFIX}.open", request), TunnelGrant)
             host = self._client.address.host or LOOPBACK
             if granted.secret:
-                await self._flow(tunnel, carrier, host, granted)
+                await self._flow(tunnel, mux_session, host, granted)
         except RelayError as error:
             tunnel.error = error
             if isinstance(error, errors.NotFound):
                 self._leased_in = None
             # A node that is shutting down may still hold the tunnel's previous name or port.
-            held = tunnel.url and isinstance(error, errors.Conflict)
-            if not (held or error.temporary or error.outcome == "unknown"):
+            name_in_use = tunnel.url and isinstance(error, errors.Conflict)
+            if not (name_in_use or error.temporary or error.outcome == "unknown"):
                 self._end(tunnel, error)
             return
         if tunnel.closed.is_set():
@@ -235,27 +235,27 @@ class Tunnels:
             return
         tunnel.wanted = msgspec.structs.replace(tunnel.wanted, name=granted.name, port=granted.port)
         tunnel.url = granted.url.replace("://:", f"://[{host}]:" if ":" in host else f"://{host}:")
-        tunnel.carrier, tunnel.error, tunnel.told_healthy = carrier, None, True
+        tunnel.carrier, tunnel.error, tunnel.told_healthy = mux_session, None, True
         tunnel.opened.set()
         self._on_change(tunnel)
 
-    async def _flow(self, tunnel: Tunnel, carrier: ClientMuxSession, host: str, granted: TunnelGrant) -> None:
+    async def _flow(self, tunnel: Tunnel, mux_session: ClientMuxSession, host: str, granted: TunnelGrant) -> None:
         try:
-            places = await place_of(*tunnel.service.target), await place_of(host, granted.port)
+            addresses = await place_of(*tunnel.service.target), await place_of(host, granted.port)
         except OSError as error:
             raise errors.Unavailable(f"{tunnel.service.target}: {reason_of(error)}") from None
         if tunnel.flows is not None:
             tunnel.flows.close()
-        tunnel.flows = UdpFlows(*places, granted.secret, partial(carrier.mux.datagram, tunnel.number))
+        tunnel.flows = UdpFlows(*addresses, granted.secret, partial(mux_session.mux.datagram, tunnel.number))
 
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(LOOK_S)
-            for carrier in self._mux_sessions():
-                carrier.tick()
-            for carrier in [each for each in self._former if not (each.attached and each.mux.streams)]:
-                self._former.remove(carrier)
-                self._tasks.spawn(carrier.close("the client has gone to another node"))
+            for mux_session in self._mux_sessions():
+                mux_session.tick()
+            for mux_session in [each for each in self._former if not (each.attached and each.mux.streams)]:
+                self._former.remove(mux_session)
+                self._tasks.spawn(mux_session.close("the client has gone to another node"))
             for tunnel in self.tunnels.values():
                 if tunnel.flows is not None:
                     tunnel.flows.tick()
@@ -278,11 +278,13 @@ class Tunnels:
             self._end(self.tunnels[closed.number], errors.Gone(closed.why))
 
     async def _handle_open_command(self, event: Event) -> str:
-        asked = _read(event, OpenTunnelCommand)
-        if event.sender_session or target_of(asked.target) not in self._allow:
+        request = _read(event, OpenTunnelCommand)
+        if event.sender_session or target_of(request.target) not in self._allow:
             allowed = ", ".join(map(str, self._allow)) or "nothing"
-            raise errors.Denied(f"the client does not allow tunnels to {asked.target}; it allows {allowed}")
-        exposure = Exposure(kind=asked.wanted.kind, name=asked.wanted.name, port=asked.wanted.port, target=asked.target)
+            raise errors.Denied(f"the client does not allow tunnels to {request.target}; it allows {allowed}")
+        exposure = Exposure(
+            kind=request.wanted.kind, name=request.wanted.name, port=request.wanted.port, target=request.target
+        )
         return (await self.expose(exposure)).url
 
     def _end(self, tunnel: Tunnel, error: RelayError | None) -> None:
@@ -323,8 +325,8 @@ class _Services:
         if tunnel is not None and tunnel.flows is not None:
             tunnel.flows.receive(flow, data)
 
-    def left(self, why: str) -> None:
-        log.info("tunnels: %s", why)
+    def left(self, reason: str) -> None:
+        log.info("tunnels: %s", reason)
 
 
 def _read(event: Event, kind: type[T]) -> T:

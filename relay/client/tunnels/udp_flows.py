@@ -40,15 +40,15 @@ class _Socket:
     buffers without limit, and it drops empty datagrams.
     """
 
-    def __init__(self, place: Place, received: Callable[[bytes], None]) -> None:
+    def __init__(self, address: Place, received: Callable[[bytes], None]) -> None:
         self.used_at = time.monotonic()
         self._received = received
         self._loop = asyncio.get_running_loop()
-        self._socket = socket.socket(place[0], socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self._socket = socket.socket(address[0], socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, DATAGRAM_BUFFER_BYTES)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, DATAGRAM_BUFFER_BYTES)
-            self._socket.connect(place[1])
+            self._socket.connect(address[1])
         except OSError:
             self._socket.close()
             raise
@@ -87,7 +87,7 @@ class UdpFlows:
         self._through = through
         self._flows: dict[int, _Socket] = {}
         self._direct_path = DatagramPath(secret, at_node=False)
-        self._heard_at = self._probed_at = -inf
+        self._last_received_at = self._probed_at = -inf
         self._direct_socket: _Socket | None = None
         with suppress(OSError):  # Without a UDP route, everything goes over the mux session.
             self._direct_socket = _Socket(node, self._from_node)
@@ -96,7 +96,7 @@ class UdpFlows:
     @property
     def beside(self) -> bool:
         """Whether the direct UDP path to the node is working."""
-        return time.monotonic() - self._heard_at < SILENCE_S
+        return time.monotonic() - self._last_received_at < SILENCE_S
 
     def receive(self, flow: int, data: bytes) -> None:
         """Forward an external client's datagram to the service."""
@@ -144,6 +144,6 @@ class UdpFlows:
         if whole is not None and whole[0] != PROBE:
             self.receive(*whole)
         elif whole is not None:
-            self._heard_at = time.monotonic()
+            self._last_received_at = time.monotonic()
             if whole[1] != b"\x01":
                 self._probe()

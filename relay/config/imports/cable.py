@@ -31,18 +31,18 @@ def imported(old: ForeignConfig) -> Json:
     bridges, copies = _kafka(old, topics, earlier)
     permit = _permit({"user", "channel"} if earlier else {each["to"] for each in routes}, copies)
     access, login = _access(method, secret, permit)
-    options = _given(kinds=routes if earlier else routes or _drop_all(), copies=copies) | login
+    options = _non_empty(kinds=routes if earlier else routes or _drop_all(), copies=copies) | login
     opened: list[Json] = []
     standby: list[Json] = []
     for key in [f"listeners.{each}" for each in old.parts("listeners")]:
-        listener = _listener(old, key) | _given(cable=options) | access
+        listener = _listener(old, key) | _non_empty(cable=options) | access
         (opened if old.take(f"{key}.autoStart", False) else standby).append(listener)
-    for key, port, carrier in (("httpPort", 1888, "http"), ("grpcPort", 1887, "grpc")):
-        place = {"name": f"api-{carrier}", "address": f"tcp:{old.take(key, port)}"}
+    for key, port, transport in (("httpPort", 1888, "http"), ("grpcPort", 1887, "grpc")):
+        listener_fields = {"name": f"api-{transport}", "address": f"tcp:{old.take(key, port)}"}
         # These listeners also accept Cable's clients, whose messages must not bypass the routes there.
-        opened.append(place | {"protocols": ["cable", carrier], "cable": {"kinds": _drop_all()}})
+        opened.append(listener_fields | {"protocols": ["cable", transport], "cable": {"kinds": _drop_all()}})
     old.notes.append("httpPort, grpcPort: back ends need a key now; `relay key api NAME --role admin` makes one")
-    found = _given(
+    found = _non_empty(
         listeners=opened, standby_listeners=standby, auth=_auth(old, method, secret, permit),
         redis=_redis(old, method, earlier, permit), bridges=bridges, mesh=_mesh(old), log=_log(old),
     )  # fmt: skip
@@ -51,7 +51,7 @@ def imported(old: ForeignConfig) -> Json:
     return found
 
 
-def _given(**settings: object) -> Json:
+def _non_empty(**settings: object) -> Json:
     """Return the settings that are not empty."""
     return {name: value for name, value in settings.items() if value}
 
@@ -117,7 +117,7 @@ def _kafka(old: ForeignConfig, topics: dict[int, str], earlier: bool) -> tuple[l
             "kafka: relay delivers messages directly, and copies kinds 1 and 2 to the Up topics. If your back end "
             "forwards them to the Down topics, set `to: none` for both in `cable.kinds`, or they will arrive twice"
         )
-    routes = _given(sources=sources, sinks=list(sinks.values()))
+    routes = _non_empty(sources=sources, sinks=list(sinks.values()))
     if not routes:
         old.notes.append("kafka: omitted, because no enabled route has a topic")
         return [], []
@@ -133,7 +133,7 @@ def _sink(kind: int, topic: str, key: str) -> Json:
 
 def _permit(destinations: set[str], copies: list[Json]) -> Json:
     """Return the permissions that the routes need. Cable's server lets its clients do nothing else."""
-    return _given(
+    return _non_empty(
         push=["**"] if "user" in destinations else [],
         publish=["**"] if "channel" in destinations else [each["channel"] for each in copies],
         broadcast=["cable.*"] if "all" in destinations else [],
@@ -159,14 +159,16 @@ def _auth(old: ForeignConfig, method: str, secret: str, permit: Json) -> Json:
     if method == "jwt" and len(secret.encode()) >= SECRET_BYTES_MIN:
         return {"jwt": [{"algorithms": ["HS256"], "secret": secret, "permissions": permit}]} | NOBODY
     if method == "pass" or (method == "static" and secret):
-        who = "any client" if method == "pass" else "any client that knows the password"
-        old.notes.append(f"auth.method: as before, {who} may log in as any user")
+        clients = "any client" if method == "pass" else "any client that knows the password"
+        old.notes.append(f"auth.method: as before, {clients} may log in as any user")
     elif method != "redis":
-        cure = {
+        remedy = {
             "jwt": f"a secret of `auth.jwt` has at least {SECRET_BYTES_MIN} bytes",
             "remote": "`auth.http` posts JSON to an auth webhook",
         }.get(method, "`auth.static` has a password for each user")
-        old.notes.append(f"auth.method: no client can log in until you set one; {cure} (docs/guides/authentication.md)")
+        old.notes.append(
+            f"auth.method: no client can log in until you set one; {remedy} (docs/guides/authentication.md)"
+        )
     return NOBODY
 
 
@@ -188,7 +190,7 @@ def _redis(old: ForeignConfig, method: str, earlier: bool, permit: Json) -> Json
     if method == "redis":
         users |= {"auth_prefix": passwords, "permissions": permit}
     # With several addresses, Cable uses Redis Cluster, which has only database 0.
-    return _given(
+    return _non_empty(
         address=f"tcp:{host}:{port}", seeds=seeds, database=0 if seeds else database,
         password=old.take("redis.password", ""), users=users,
     )  # fmt: skip
@@ -208,4 +210,4 @@ def _mesh(old: ForeignConfig) -> Json:
 
 def _log(old: ForeignConfig) -> Json:
     level = old.take("logger.level", old.take("logLevel", ""))
-    return _given(level=LEVELS.get(level), format=old.take("logger.format", "") == "json" and "json")
+    return _non_empty(level=LEVELS.get(level), format=old.take("logger.format", "") == "json" and "json")

@@ -71,34 +71,34 @@ class _Importer:
     def __init__(self, old: ForeignConfig) -> None:
         self._old = old
         self._v6 = any(old.parts(each) for each in V6_SECTIONS)
-        self._insecure = self._take("client.insecure", False)
-        self._anonymous = self._take("client.allow_anonymous_connect_without_token", False) or self._insecure
+        self._insecure = self._pop("client.insecure", False)
+        self._anonymous = self._pop("client.allow_anonymous_connect_without_token", False) or self._insecure
         if self._is_set("client.proxy.connect.enabled"):
             self._anonymous = False
             self._note("client.proxy.connect.enabled", "clients need a token until you set up `auth.http`")
         self._usual_syntax = True
         for name, usual in SYNTAX.items():
-            if self._take(f"channel.{name}", usual) != usual:
+            if self._pop(f"channel.{name}", usual) != usual:
                 self._usual_syntax = False
                 self._note(f"channel.{name}", f"relay always uses `{usual}`, so no permissions are granted")
         self._of_users: dict[str, list[str]] = {}
         self._of_guests: dict[str, list[str]] = {}
-        self._centrifuge: Json = {"history_max": self._take("client.history_max_publication_limit", 300) or 300}
+        self._centrifuge: Json = {"history_max": self._pop("client.history_max_publication_limit", 300) or 300}
 
     def convert(self) -> Json:
         old = self._old
         old.notes.append("CENTRIFUGO_* environment variables and command-line flags were not read")
         channels = []
         for index in old.parts(self._key("channel.namespaces")):
-            name = self._take(f"channel.namespaces.{index}.name", "")
+            name = self._pop(f"channel.namespaces.{index}.name", "")
             if not re.fullmatch(r"[-\w.]+", name):
                 raise ConfigError(f"{self._key('channel.namespaces')}.{index}.name: expected a namespace's name")
             channels.append(self._namespace(f"channel.namespaces.{index}", name.replace(".", "%2E") + ".**"))
         channels.append(self._namespace("channel.without_namespace", "*"))
-        limits = {name: value for key, name, default in LIMITS if (value := self._take(key, default))}
+        limits = {name: value for key, name, default in LIMITS if (value := self._pop(key, default))}
         auth = {"anonymous": {"enabled": False}, "jwt": self._issuers()}
         api = self._api()
-        history = {"recovery_messages_max": self._take("client.recovery_max_publication_limit", 300) or 300}
+        history = {"recovery_messages_max": self._pop("client.recovery_max_publication_limit", 300) or 300}
         listeners = self._listeners()
         if obstacles := [each for each in old.remaining() if not UNRELATED_TO_ACCESS.fullmatch(each)]:
             old.notes.append(f"the listeners are closed (see `deny`): {', '.join(obstacles)} may restrict access")
@@ -113,12 +113,12 @@ class _Importer:
         renamed = (old + key.removeprefix(new) for new, old in V5_NAMES if key.startswith(new))
         return key if self._v6 else next(renamed, key)
 
-    def _take(self, key: str, default: Any) -> Any:
+    def _pop(self, key: str, default: Any) -> Any:
         return self._old.take(self._key(key), default)
 
     def _is_set(self, *keys: str) -> bool:
         """Mark the settings as converted, and return whether any of them is true or a non-empty string."""
-        values = [self._take(each, "").lower() for each in keys]
+        values = [self._pop(each, "").lower() for each in keys]
         return any(each not in ("", "false", "0") for each in values)
 
     def _note(self, key: str, text: str) -> None:
@@ -129,9 +129,9 @@ class _Importer:
     def _namespace(self, key: str, pattern: str) -> Json:
         """Add the permissions that the Centrifugo namespace at ``key`` grants, and return a channel rule for it."""
         allowed = {
-            (action, who): self._take(f"{key}.allow_{action}_for_{who}", False) or self._insecure
+            (action, role): self._pop(f"{key}.allow_{action}_for_{role}", False) or self._insecure
             for action in ("subscribe", "publish", "presence", "history")
-            for who in ("client", "subscriber", "anonymous")
+            for role in ("client", "subscriber", "anonymous")
         }
         withheld = self._withheld(key, pattern, {action for (action, _), value in allowed.items() if value})
         for permissions, guest in ((self._of_users, False), (self._of_guests, True)):
@@ -155,17 +155,17 @@ class _Importer:
             users = allowed[action, "client"] or allowed[action, "subscriber"]
             return bool(users and (allowed[action, "anonymous"] or not guests))
 
-        presence, joins = self._take(f"{key}.presence", False), self._take(f"{key}.join_leave", False)
+        presence, joins = self._pop(f"{key}.presence", False), self._pop(f"{key}.join_leave", False)
         if (presence or joins) and not (presence and every_subscriber_may("presence")):
             presence = False
             self._note(f"{key}.presence", "off, because in relay it would show subscribers more than it did")
         rule = {"pattern": pattern, "presence": presence, "joined_left": joins}
         return rule | self._history(key, every_subscriber_may("history"))
 
-    def _withheld(self, key: str, pattern: str, wanted: set[str]) -> set[str]:
+    def _withheld(self, key: str, pattern: str, needed: set[str]) -> set[str]:
         """Return the actions that relay cannot safely allow in a namespace.
 
-        ``wanted`` holds the actions that Centrifugo allows there. A note is added for each of them that is withheld.
+        ``needed`` holds the actions that Centrifugo allows there. A note is added for each of them that is withheld.
         """
 
         def has_proxy(kind: str) -> bool:
@@ -176,7 +176,7 @@ class _Importer:
         if pattern == "*":
             reasons["subscribe"] = "other protocols, if enabled, could read top-level $ channels; add it if none are"
             reasons["presence"] = "it would also show which users are online"
-        user_limited = self._take(f"{key}.allow_user_limited_channels", False)
+        user_limited = self._pop(f"{key}.allow_user_limited_channels", False)
         if user_limited:
             reasons["subscribe"] = "other protocols, if enabled, could read user-limited channels"
         if has_proxy("subscribe"):
@@ -184,20 +184,20 @@ class _Importer:
         if has_proxy("publish"):
             reasons["publish"] = "relay has no publish proxy"
         restricted = has_proxy("subscribe_stream") | self._is_set(f"{key}.channel_regex") | (not self._usual_syntax)
-        if self._take(f"{key}.subscription_type", "stream") != "stream" or restricted:
-            why = "relay has no channel_regex, stream proxy, other subscription types or other separators"
-            reasons = dict.fromkeys(("subscribe", "publish", "presence"), why)
+        if self._pop(f"{key}.subscription_type", "stream") != "stream" or restricted:
+            reason = "relay has no channel_regex, stream proxy, other subscription types or other separators"
+            reasons = dict.fromkeys(("subscribe", "publish", "presence"), reason)
         elif user_limited:
             personal = pattern.rstrip("*") + "#{user}"
             self._centrifuge["user_channels"] = True
             self._of_users.setdefault("subscribe", []).append(personal)
             self._note(f"{key}.allow_user_limited_channels", f"only {personal} is granted; use tokens for the others")
-        for action in sorted(wanted & reasons.keys()):
+        for action in sorted(needed & reasons.keys()):
             self._old.notes.append(f'permissions: {action} is not granted for "{pattern}": {reasons[action]}')
         return set(reasons)
 
     def _history(self, key: str, readable: bool) -> Json:
-        size, age_s = self._take(f"{key}.history_size", 0), self._old.seconds(self._key(f"{key}.history_ttl"), "0s")
+        size, age_s = self._pop(f"{key}.history_size", 0), self._old.seconds(self._key(f"{key}.history_ttl"), "0s")
         recoverable = self._is_set(f"{key}.force_recovery", f"{key}.allow_recovery")
         if not (size and age_s):
             return {}
@@ -213,7 +213,7 @@ class _Importer:
 
     def _issuers(self) -> list[Json]:
         token = "client.token"
-        secret, url = self._take(f"{token}.hmac_secret_key", ""), self._take(f"{token}.jwks_public_endpoint", "")
+        secret, url = self._pop(f"{token}.hmac_secret_key", ""), self._pop(f"{token}.jwks_public_endpoint", "")
         for name in ("rsa_public_key", "ecdsa_public_key"):
             if self._is_set(f"{token}.{name}"):
                 self._note(f"{token}.{name}", "save the key to a file, and add it to `auth.jwt` as public_key_file")
@@ -229,7 +229,7 @@ class _Importer:
             self._note(f"{token}.hmac_secret_key", f"`auth.jwt` needs a secret of at least {SECRET_BYTES_MIN} bytes")
             return []
         for old, new in (("audience", "audience"), ("issuer", "issuer"), ("user_id_claim", "user_claim")):
-            if value := self._take(f"{token}.{old}", ""):
+            if value := self._pop(f"{token}.{old}", ""):
                 found[new] = value
         # Existing tokens may have claims with relay's default names, which meant nothing to Centrifugo.
         found |= {f"{each}_claim": f"relay_{each}" for each in ("permissions", "subscriptions", "realm")}
@@ -238,10 +238,10 @@ class _Importer:
         return [found | {"leeway_s": 0, "permissions": self._of_users}]
 
     def _api(self) -> Json:
-        key = self._take("http_api.key", "")
-        if self._take("http_api.insecure", False):
+        key = self._pop("http_api.key", "")
+        if self._pop("http_api.insecure", False):
             self._note("http_api.insecure", "back ends need a key; `relay key api NAME --role operate` makes one")
-        if self._take("http_api.disabled", False) or not key:
+        if self._pop("http_api.disabled", False) or not key:
             return {}
         digest = hashlib.sha256(key.encode()).hexdigest()
         return {"keys": [{"name": "centrifugo", "role": "operate", "hash": f"sha256${digest}"}]}
@@ -249,7 +249,7 @@ class _Importer:
     # --- listeners --------------------------------------------------------------------------------------------------
 
     def _listeners(self) -> list[Json]:
-        host, port = self._take("http_server.address", ""), self._take("http_server.port", 8000)
+        host, port = self._pop("http_server.address", ""), self._pop("http_server.port", 8000)
         http = {"page": False, "events": False, "metrics": "off"}
         tls = self._tls()
         self._centrifuge["transports"] = [each for each in TRANSPORTS if self._has_transport(each)]
@@ -260,14 +260,14 @@ class _Importer:
         web["websocket"] = {
             "native": False,
             "origins": self._old.texts(self._key("client.allowed_origins")),
-            "compression": self._take("websocket.compression", False),
-            "message_bytes_max": self._take("websocket.message_size_limit", 0) or 65_536,
+            "compression": self._pop("websocket.compression", False),
+            "message_bytes_max": self._pop("websocket.message_size_limit", 0) or 65_536,
         }
         if self._anonymous:
             web["anonymous"] = {"access": "public", "names": False, "permissions": self._of_guests}
-        internal_host = self._take("http_server.internal_address", "") or host
-        internal_port = self._take("http_server.internal_port", 0) or port
-        if self._take("http_api.external", False) or (internal_host, internal_port) == (host, port):
+        internal_host = self._pop("http_server.internal_address", "") or host
+        internal_port = self._pop("http_server.internal_port", 0) or port
+        if self._pop("http_api.external", False) or (internal_host, internal_port) == (host, port):
             return [web]
         web["http"] = http | {"api": False}
         address = listen_address(internal_host, internal_port, self._old.notes)
@@ -276,14 +276,14 @@ class _Importer:
 
     def _has_transport(self, name: str) -> bool:
         if name == "websocket":
-            return not self._take("websocket.disabled", False)
+            return not self._pop("websocket.disabled", False)
         return self._is_set(f"{name}.enabled" if self._v6 else name)
 
     def _tls(self) -> Json:
         tls = "http_server.tls"
-        files = [self._take(f"{tls}.{each}_pem", "") for each in ("cert", "key", "client_ca")]
+        files = [self._pop(f"{tls}.{each}_pem", "") for each in ("cert", "key", "client_ca")]
         automatic = self._is_set("http_server.tls_autocert.enabled")
-        if not (self._take(f"{tls}.enabled", False) or automatic):
+        if not (self._pop(f"{tls}.enabled", False) or automatic):
             return {}
         # In place of a path, Centrifugo also takes the PEM text itself or its base64 encoding.
         inline = any(re.search(r"-----BEGIN|\A[A-Za-z0-9+/=\s]{200,}\Z", each) for each in files)

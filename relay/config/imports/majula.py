@@ -51,15 +51,15 @@ def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
     tls: Json = {}
     for each in old.parts("channels"):
         key = f"channels.{each}"
-        kind, over = old.take(f"{key}.type", ""), "kcp" if old.take(f"{key}.protocol", "") == "kcp" else "tcp"
-        fragments.append(old.take(f"{key}.{over}.frame_size", 4096))
-        silences.append(old.take(f"{key}.{over}.inactive_seconds", 10))
+        kind, transport = old.take(f"{key}.type", ""), "kcp" if old.take(f"{key}.protocol", "") == "kcp" else "tcp"
+        fragments.append(old.take(f"{key}.{transport}.frame_size", 4096))
+        silences.append(old.take(f"{key}.{transport}.inactive_seconds", 10))
         if kind == "server":
-            listeners.append(_listener(old, key, over))
+            listeners.append(_listener(old, key, transport))
         elif kind == "client":
-            host, port = _place(old, f"{key}.remote_addr")
-            files = _tls(old, key, over)
-            peers.append(f"{'tls' if files else over}://{host or '127.0.0.1'}:{port}")
+            host, port = _host_and_port(old, f"{key}.remote_addr")
+            files = _tls(old, key, transport)
+            peers.append(f"{'tls' if files else transport}://{host or '127.0.0.1'}:{port}")
             if files:
                 tls = tls or files
                 old.notes.append(f"{key}.tcp.tls: relay verifies the other node's certificate; set `majula.tls.ca`")
@@ -68,8 +68,8 @@ def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
         else:
             raise ConfigError(f"{key}.type: expected server or client")
         old.drop(f"{key}.peer_id")
-        old.drop(f"{key}.{over}.send_queue_size", "the send buffer for a link is `slow.queue_bytes_max`")
-        old.drop(f"{key}.{over}.max_connections_per_sec", "`limits.accepts_per_s_max` is for all listeners")
+        old.drop(f"{key}.{transport}.send_queue_size", "the send buffer for a link is `slow.queue_bytes_max`")
+        old.drop(f"{key}.{transport}.max_connections_per_sec", "`limits.accepts_per_s_max` is for all listeners")
     options = {
         "peers": peers, "fragment_bytes": min(max(min(fragments, default=4096), 64), 65_536),
         "idle_timeout_s": min(max(*silences, 3) if silences else 10, 3600),
@@ -77,20 +77,22 @@ def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
     return listeners, options | {"tls": tls} if tls else options
 
 
-def _tls(old: ForeignConfig, key: str, over: str) -> Json:
+def _tls(old: ForeignConfig, key: str, transport: str) -> Json:
     """Return a channel's certificate and key. As in Majula, a channel that lacks either does not use TLS."""
     files = {"certificate": old.take(f"{key}.tcp.tls.cert_file", ""), "key": old.take(f"{key}.tcp.tls.key_file", "")}
-    return files if over == "tcp" and all(files.values()) else {}
+    return files if transport == "tcp" and all(files.values()) else {}
 
 
-def _listener(old: ForeignConfig, key: str, over: str) -> Json:
-    host, port = _place(old, f"{key}.listen_addr")
+def _listener(old: ForeignConfig, key: str, transport: str) -> Json:
+    host, port = _host_and_port(old, f"{key}.listen_addr")
     found: Json = {"address": _stream(host, port), "protocols": ["majula"]}
-    if over == "kcp":
+    if transport == "kcp":
         found |= {"address": f"udp:{host or '0.0.0.0'}:{port}", "transport": "kcp", "kcp": dict(KCP)}
-    elif files := _tls(old, key, over):
+    elif files := _tls(old, key, transport):
         found["tls"] = files
-    allowed = [_network(f"{key}.{over}.ip_whitelist", each) for each in old.texts(f"{key}.{over}.ip_whitelist")]
+    allowed = [
+        _network(f"{key}.{transport}.ip_whitelist", each) for each in old.texts(f"{key}.{transport}.ip_whitelist")
+    ]
     return found | {"allow": allowed} if allowed else found
 
 
@@ -120,7 +122,7 @@ def _signaling_server(old: ForeignConfig) -> Json:
     return {"listeners": listeners, **KEYED}
 
 
-def _place(old: ForeignConfig, key: str) -> tuple[str, int]:
+def _host_and_port(old: ForeignConfig, key: str) -> tuple[str, int]:
     host, colon, port = old.take(key, "").rpartition(":")
     if not colon or not (port.isascii() and port.isdecimal() and len(port) <= 5):
         raise ConfigError(f"{key}: expected HOST:PORT")

@@ -159,9 +159,9 @@ class _Importer:
 
     def _directives(self, path: str, included: bool = False) -> Iterator[tuple[str, str, _Directive]]:
         """Yield the file, name and value of each directive, in the order in which Mosquitto reads them."""
-        for place, line in _lines(path):
+        for location, line in _lines(path):
             name, *value = line.split(None, 1)
-            directive = _Directive(place, "".join(value))
+            directive = _Directive(location, "".join(value))
             if name != "include_dir":
                 yield path, name, directive
             elif not included:  # Mosquitto ignores it in included files
@@ -169,7 +169,7 @@ class _Importer:
                 try:
                     files = sorted(os.listdir(directory), key=lambda each: (each.lower(), each))
                 except OSError as error:
-                    raise ConfigError(f"{place}: {directory}: {error.strerror}") from None
+                    raise ConfigError(f"{location}: {directory}: {error.strerror}") from None
                 for each in files:
                     if each.endswith(".conf"):
                         yield from self._directives(os.path.join(directory, each), True)
@@ -188,10 +188,10 @@ class _Importer:
         port, host = _Directive(directive.place, number).number(), host.strip()
         address = f"unix:{host}" if port == 0 and host else listen_address(host, port, self.notes)
         found: Json = {"name": f"mqtt-{port}", "address": address, "protocols": ["mqtt"]}
-        if _take(left, "protocol", "websockets"):
+        if _pop_if_equal(left, "protocol", "websockets"):
             found |= {"protocols": ["mqtt", "websocket"], "websocket": {"origins": ["*"], "native": False}}
-        _take(left, "protocol", "mqtt")
-        _take(left, "socket_domain", "ipv4")
+        _pop_if_equal(left, "protocol", "mqtt")
+        _pop_if_equal(left, "socket_domain", "ipv4")
         found |= _tls(left) | _mqtt(left)
         self._limit(left, "max_connections", "connections_max")
         anonymous, id_is_user = _flag(left, "allow_anonymous"), _flag(left, "use_username_as_clientid")
@@ -229,18 +229,18 @@ class _Importer:
     def _passwords(self, directive: _Directive) -> dict[str, str]:
         found: dict[str, str] = {}
         seen: set[str] = set()
-        for place, line in _lines(self._locate(directive)):
+        for location, line in _lines(self._locate(directive)):
             user, _, stored = (each.strip() for each in line.partition(":"))
             if user in seen:
                 found.pop(user, None)
-                self.notes.append(f"{place}: this user is listed twice and is left out; keep only the current entry")
+                self.notes.append(f"{location}: this user is listed twice and is left out; keep only the current entry")
                 continue
             seen.add(user)
             try:
                 check_user(user)
                 found[user] = parse(stored).line()
             except (ValueError, BadName):
-                self.notes.append(f"{place}: not a valid user with a $6$ or $7$ hash; use `relay config password`")
+                self.notes.append(f"{location}: not a valid user with a $6$ or $7$ hash; use `relay config password`")
         return found
 
     def _users(self) -> Iterator[Json]:
@@ -254,10 +254,10 @@ class _Importer:
             if any(each.get(user) != stored for each in files):
                 self.notes.append(f"user {user} is left out, because the listeners' password files differ for it")
                 continue
-            everywhere = [each.permissions(user) for each in self._access]
-            if any(each != everywhere[0] for each in everywhere):
+            per_listener = [each.permissions(user) for each in self._access]
+            if any(each != per_listener[0] for each in per_listener):
                 self.notes.append("per_listener_settings: users get only the permissions that all listeners give them")
-            yield {"name": user, "password_scrypt": stored, "permissions": common(everywhere)}
+            yield {"name": user, "password_scrypt": stored, "permissions": common(per_listener)}
 
 
 def _lines(path: str) -> list[tuple[str, str]]:
@@ -270,7 +270,7 @@ def _flag(left: _Directives, name: str) -> bool:
     return name in left and left.pop(name).flag()
 
 
-def _take(left: _Directives, name: str, value: str) -> bool:
+def _pop_if_equal(left: _Directives, name: str, value: str) -> bool:
     """If the directive ``name`` is set to ``value``, remove it from ``left`` and return True.
 
     Otherwise return False.

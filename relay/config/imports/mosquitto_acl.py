@@ -45,15 +45,17 @@ class Acl:
         self._by_user: dict[str | None, list[Rule]] = {}
         self._patterns: list[Rule] = []
         user = None
-        for place, line in lines:
+        for location, line in lines:
             found = re.fullmatch(r"user +(.+)|(topic|pattern) +(?:(read|write|readwrite|deny) +(.+)|(\S+))", line)
             if found is None:
-                raise ConfigError(f"{place}: expected `user NAME`, or `topic` or `pattern` with an access and a topic")
+                raise ConfigError(
+                    f"{location}: expected `user NAME`, or `topic` or `pattern` with an access and a topic"
+                )
             if found[1]:
                 user = found[1].strip()
             else:
                 rules = self._patterns if found[2] == "pattern" else self._by_user.setdefault(user, [])
-                rules.append(Rule(place, found[3] or "readwrite", (found[4] or found[5]).strip()))
+                rules.append(Rule(location, found[3] or "readwrite", (found[4] or found[5]).strip()))
 
     def permissions(self, user: str | None, id_is_user: bool) -> Permissions:
         """Return the permissions of ``user``, or those of anonymous clients if ``user`` is None.
@@ -108,8 +110,8 @@ class Acl:
             return []
         return found
 
-    def _drop(self, rule: Rule, why: str) -> None:
-        self._notes.append(f"{rule.place}: this rule is not granted: {why}")
+    def _drop(self, rule: Rule, reason: str) -> None:
+        self._notes.append(f"{rule.place}: this rule is not granted: {reason}")
 
 
 def common(permissions: list[Permissions]) -> Permissions:
@@ -122,10 +124,10 @@ def common(permissions: list[Permissions]) -> Permissions:
     return found
 
 
-def _allows(patterns: list[str], wanted: str) -> bool:
-    if wanted in patterns or wanted in STATISTICS:  # no wildcard includes $SYS
-        return wanted in patterns
-    return is_allowed(permissions_for(Permit(subscribe=tuple(patterns)), ""), "subscribe", "channel", wanted)
+def _allows(patterns: list[str], access: str) -> bool:
+    if access in patterns or access in STATISTICS:  # no wildcard includes $SYS
+        return access in patterns
+    return is_allowed(permissions_for(Permit(subscribe=tuple(patterns)), ""), "subscribe", "channel", access)
 
 
 def _overlap(one: str, other: str) -> bool:

@@ -31,7 +31,7 @@ from relay.config.mesh import Mesh
 from relay.config.quantities import quantity
 from relay.config.redis import Redis
 
-_TRUTH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
+_BOOLEANS: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 _SYNONYMS: Final = {"warning": "warn", "false": "off", "true": "on"}
 _PLAIN_SCHEME: Final = re.compile(r"\A(?:(?:tcp|http|ws|mqtt)://|tcp:(?=[^/]*:\d+\Z))")
 """Matches the URL schemes that can be removed from an address.
@@ -65,35 +65,35 @@ def coerced(value: Tree, shape: inspect.Type | None = None, name: str = "") -> T
 
 
 def _child(value: Tree, parent: inspect.Type, step: str | int, name: str) -> Tree:
-    shape = schema.child(parent, step)
-    return value if shape is None else coerced(value, shape, name)
+    type_info = schema.child(parent, step)
+    return value if type_info is None else coerced(value, type_info, name)
 
 
-def _scalar(value: Tree, shape: inspect.Type, name: str) -> Tree:
-    """Convert ``value`` to ``shape``, or return None if that is not possible."""
+def _scalar(value: Tree, type_info: inspect.Type, name: str) -> Tree:
+    """Convert ``value`` to ``type_info``, or return None if that is not possible."""
     word = str(value).strip().lower()
-    match shape:
+    match type_info:
         case inspect.BoolType():
-            return _TRUTH.get(word)
+            return _BOOLEANS.get(word)
         case inspect.IntType() | inspect.FloatType():
             sign = -1 if word.startswith("-") else 1
             number = quantity(name, str(value).strip().removeprefix("-"))
-            return sign * number if number is not None and _fits(sign * number, shape) else None
+            return sign * number if number is not None and _fits(sign * number, type_info) else None
         case inspect.LiteralType():
-            allowed = {str(each).lower(): each for each in shape.values}
+            allowed = {str(each).lower(): each for each in type_info.values}
             return allowed.get(word, allowed.get(_SYNONYMS.get(word, "")))
         case inspect.VarTupleType() if isinstance(value, str) and re.fullmatch(r"[^\s,\[\]]+", value):
-            if isinstance(schema.choices(shape.item_type)[0], inspect.StrType | inspect.LiteralType):
-                return [coerced(value, shape.item_type, name)]
+            if isinstance(schema.choices(type_info.item_type)[0], inspect.StrType | inspect.LiteralType):
+                return [coerced(value, type_info.item_type, name)]
     return None
 
 
-def _fits(number: float, shape: inspect.IntType | inspect.FloatType) -> bool:
+def _fits(number: float, type_info: inspect.IntType | inspect.FloatType) -> bool:
     return (
-        (isinstance(number, int) or isinstance(shape, inspect.FloatType))
-        and (shape.ge is None or number >= shape.ge)
-        and (shape.gt is None or number > shape.gt)
-        and (shape.le is None or number <= shape.le)
+        (isinstance(number, int) or isinstance(type_info, inspect.FloatType))
+        and (type_info.ge is None or number >= type_info.ge)
+        and (type_info.gt is None or number > type_info.gt)
+        and (type_info.le is None or number <= type_info.le)
     )
 
 

@@ -53,66 +53,66 @@ def _set(tree: dict[str, Tree], variable: str, value: str, done: dict[Path, str]
 
     The paths of the value and of the new sections are recorded in ``done``.
     """
-    place: Tree = tree
-    shape: inspect.Type = shapes.root()
+    section: Tree = tree
+    type_info: inspect.Type = shapes.root()
     path: Path = ()
     steps = variable[len(PREFIX) :].lower().split(LEVEL)
     for number, name in enumerate(steps):
-        step: str | int = int(name) if isinstance(place, list) and name.isdecimal() else name
-        inner = shapes.child(shape, step)
-        if inner is None or (isinstance(step, int) and step > len(place)):
-            raise ConfigError(f"{variable}: {_explain_missing(shape, place, path, step)}")
+        step: str | int = int(name) if isinstance(section, list) and name.isdecimal() else name
+        inner = shapes.child(type_info, step)
+        if inner is None or (isinstance(step, int) and step > len(section)):
+            raise ConfigError(f"{variable}: {_explain_missing(type_info, section, path, step)}")
         path = (*path, step)
         if number == len(steps) - 1:
-            _put(place, step, _value(value, inner))
+            _put(section, step, _value(value, inner))
             done[path] = variable
             return
         if not _is(inner, inspect.StructType, inspect.VarTupleType, inspect.DictType):
             raise ConfigError(f"{variable}: {dotted(path)} is {shapes.words(inner)}: there is nothing in it to set")
-        found = _inside(place, step)
+        found = _inside(section, step)
         if found is None or (shapes.is_secret(inner) and isinstance(found, str)):
-            default = _default(shape, step)
-            _put(place, step, default if isinstance(default, dict | list) else _empty(inner))
+            default = _default(type_info, step)
+            _put(section, step, default if isinstance(default, dict | list) else _empty(inner))
             done[path] = variable
-        place, shape = _inside(place, step), inner
-        if not isinstance(place, dict | list):
-            raise ConfigError(f"{variable}: {dotted(path)}: expected {shapes.words(inner)}, got {shown(place)}")
+        section, type_info = _inside(section, step), inner
+        if not isinstance(section, dict | list):
+            raise ConfigError(f"{variable}: {dotted(path)}: expected {shapes.words(inner)}, got {shown(section)}")
 
 
-def _explain_missing(shape: inspect.Type, place: Tree, path: Path, step: str | int) -> str:
+def _explain_missing(type_info: inspect.Type, subtree: Tree, path: Path, step: str | int) -> str:
     """Return a message that explains why the section or list at ``path`` has no entry ``step``."""
-    if isinstance(place, list):
-        return f"{dotted(path)} is a list of {len(place)}: expected a number from 0 to {len(place)}, got {step}"
-    section = shapes.section(shape)
+    if isinstance(subtree, list):
+        return f"{dotted(path)} is a list of {len(subtree)}: expected a number from 0 to {len(subtree)}, got {step}"
+    section = shapes.section(type_info)
     names = [each.encode_name for each in section.fields] if section is not None else []
     return f"{dotted((*path, step))}: there is no such setting{nearest(str(step), names)}"
 
 
-def _inside(place: Tree, step: str | int) -> Tree:
+def _inside(section: Tree, step: str | int) -> Tree:
     try:
-        return place[step]
+        return section[step]
     except (KeyError, IndexError, TypeError):
         return None
 
 
-def _put(place: Tree, step: str | int, value: Tree) -> None:
-    if isinstance(place, list) and step == len(place):
-        place.append(value)
+def _put(section: Tree, step: str | int, value: Tree) -> None:
+    if isinstance(section, list) and step == len(section):
+        section.append(value)
     else:
-        place[step] = value
+        section[step] = value
 
 
-def _is(shape: inspect.Type, *kinds: type[inspect.Type]) -> bool:
-    return any(isinstance(each, kinds) for each in shapes.choices(shape))
+def _is(type_info: inspect.Type, *kinds: type[inspect.Type]) -> bool:
+    return any(isinstance(each, kinds) for each in shapes.choices(type_info))
 
 
-def _empty(shape: inspect.Type) -> Tree:
-    return [] if _is(shape, inspect.VarTupleType) else {}
+def _empty(type_info: inspect.Type) -> Tree:
+    return [] if _is(type_info, inspect.VarTupleType) else {}
 
 
-def _default(shape: inspect.Type, step: str | int) -> Tree:
+def _default(type_info: inspect.Type, step: str | int) -> Tree:
     """Return a setting's default as plain data, or None if it has none."""
-    section = shapes.section(shape)
+    section = shapes.section(type_info)
     field = shapes.field(section, step) if section is not None and isinstance(step, str) else None
     if field is None or field.required:
         return None
@@ -126,17 +126,19 @@ def _listed(tree: Tree) -> Tree:
     return [_listed(value) for value in tree] if isinstance(tree, list | tuple) else tree
 
 
-def _value(text: str, shape: inspect.Type) -> Tree:
+def _value(text: str, type_info: inspect.Type) -> Tree:
     """Parse a variable's value as YAML, unless the setting expects text."""
     try:
         value = _parsed(text)
     except (yaml.YAMLError, ConfigError, ValueError, RecursionError):
         return text
-    if not _is(shape, inspect.StrType, inspect.LiteralType) or (type(value) is int and _is(shape, inspect.IntType)):
+    if not _is(type_info, inspect.StrType, inspect.LiteralType) or (
+        type(value) is int and _is(type_info, inspect.IntType)
+    ):
         return value
-    if value is None and _is(shape, inspect.NoneType):
+    if value is None and _is(type_info, inspect.NoneType):
         return None
-    return value if isinstance(value, dict) and shapes.section(shape) is not None else text
+    return value if isinstance(value, dict) and shapes.section(type_info) is not None else text
 
 
 def _parsed(text: str) -> Tree:

@@ -27,7 +27,7 @@ from relay.config.loader.suggestions import HOSTS, PORTS, corrected_name, correc
 
 VALUE_CHARACTERS_MAX: Final = 60
 
-_PLACE: Final = re.compile(r"(?P<what>.*?)(?: - at (?P<key>`key` in )?`\$(?P<path>.*)`)?", re.DOTALL)
+_ERROR_LOCATION: Final = re.compile(r"(?P<what>.*?)(?: - at (?P<key>`key` in )?`\$(?P<path>.*)`)?", re.DOTALL)
 _STEP: Final = re.compile(r"\.(\w+)|\[(\d+|\.\.\.)\]")
 _SETTING: Final = re.compile(r"\w+(?:\.\w+|\[\d+\])*(?=: )")
 _UNKNOWN: Final = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
@@ -58,25 +58,25 @@ def explain(
     error: msgspec.ValidationError, tree: Any, source: Callable[[Path], str]
 ) -> str:
     """Return the message for a validation error in ``tree``. ``source(path)`` returns where a value was set."""
-    place = _PLACE.fullmatch(str(error))
-    assert place is not None  # the pattern matches any string
-    path, shape, value = _find(tree, place["path"] or "")
-    what = place["what"]
-    if place["key"] or (isinstance(value, dict) and not all(isinstance(key, str) for key in value)):
+    location = _ERROR_LOCATION.fullmatch(str(error))
+    assert location is not None  # the pattern matches any string
+    path, type_info, value = _find(tree, location["path"] or "")
+    problem = location["what"]
+    if location["key"] or (isinstance(value, dict) and not all(isinstance(key, str) for key in value)):
         wrong = next((key for key in value if not isinstance(key, str)), None)
-        what = f"the name of a setting must be text, got {shown(wrong)}; put it in quotes"
-    elif unknown := _UNKNOWN.fullmatch(what):
-        section = shapes.section(shape) if shape is not None else None
+        problem = f"the name of a setting must be text, got {shown(wrong)}; put it in quotes"
+    elif unknown := _UNKNOWN.fullmatch(problem):
+        section = shapes.section(type_info) if type_info is not None else None
         names = [each.encode_name for each in section.fields] if section is not None else []
         path = (*path, unknown[1])
-        better = corrected_name(path, value)
-        what = "there is no such setting" + (f"; {better}" if better else nearest(unknown[1], names))
-    elif missing := _MISSING.fullmatch(what):
-        what = f"{missing[1]} is missing"
-    elif shape is not None:
-        line = "" if value is None else corrected_value(path, shape, value)
-        what = _expected(shape, value) + (f"; write `{line}`" if line else "")
-    return f"{source(path)}: {dotted(path)}: {what}" if path else f"{source(path)}: {what}"
+        suggestion = corrected_name(path, value)
+        problem = "there is no such setting" + (f"; {suggestion}" if suggestion else nearest(unknown[1], names))
+    elif missing := _MISSING.fullmatch(problem):
+        problem = f"{missing[1]} is missing"
+    elif type_info is not None:
+        line = "" if value is None else corrected_value(path, type_info, value)
+        problem = _expected(type_info, value) + (f"; write `{line}`" if line else "")
+    return f"{source(path)}: {dotted(path)}: {problem}" if path else f"{source(path)}: {problem}"
 
 
 def mend(error: msgspec.ValidationError, tree: Any) -> Path:
@@ -84,31 +84,31 @@ def mend(error: msgspec.ValidationError, tree: Any) -> Path:
 
     Raises ``LookupError`` if it cannot be replaced.
     """
-    place = _PLACE.fullmatch(str(error))
-    assert place is not None  # the pattern matches any string
-    path, shape, value = _find(tree, place["path"] or "")
+    location = _ERROR_LOCATION.fullmatch(str(error))
+    assert location is not None  # the pattern matches any string
+    path, type_info, value = _find(tree, location["path"] or "")
     if isinstance(value, dict) and (wrong := [key for key in value if not isinstance(key, str)]):
         for key in wrong:
             del value[key]
         return path
-    if unknown := _UNKNOWN.fullmatch(place["what"]):
+    if unknown := _UNKNOWN.fullmatch(location["what"]):
         if path[:1] == ("listeners",) and len(path) == 2 and unknown[1] in (*PORTS, *HOSTS):
             without_parts(value)
         else:
             del value[unknown[1]]
         return (*path, unknown[1])
-    if missing := _MISSING.fullmatch(place["what"]):
+    if missing := _MISSING.fullmatch(location["what"]):
         path = (*path, missing[1])
-        shape = shapes.child(shape, missing[1]) if shape is not None else None
-    if not path or shape is None:
-        raise LookupError(place["what"])
-    around, last = _around(tree, path), path[-1]
+        type_info = shapes.child(type_info, missing[1]) if type_info is not None else None
+    if not path or type_info is None:
+        raise LookupError(location["what"])
+    parent, last = _parent_of(tree, path), path[-1]
     outer = shapes.section(shapes.at(path[:-1]) or shapes.root())
     field = shapes.field(outer, last) if outer is not None and isinstance(last, str) else None
     if field is not None and not field.required:
-        del around[last]
+        del parent[last]
     else:
-        around[last] = shapes.sample(shape)
+        parent[last] = shapes.sample(type_info)
     return path
 
 
@@ -136,61 +136,61 @@ def sourced(sentence: str, source: Callable[[Path], str]) -> str:
     return f"{source(tuple(int(index) if index else name for name, index in steps))}: {sentence}"
 
 
-def _section(place: Path) -> str:
+def _section(path: Path) -> str:
     """Return the dotted name of the top-level section or list entry that contains a path."""
-    return dotted(place[:2] if len(place) > 1 and isinstance(place[1], int) else place[:1])
+    return dotted(path[:2] if len(path) > 1 and isinstance(path[1], int) else path[:1])
 
 
 def not_one_of(allowed: Iterable[str], value: str) -> str:
     """Return the message for a value that is not in ``allowed``, suggesting the closest match."""
     names = sorted(allowed)
-    return f"expected one of {', '.join(names)}, got {shown(value)}{_meant(value, names)}"
+    return f"expected one of {', '.join(names)}, got {shown(value)}{_did_you_mean(value, names)}"
 
 
-def _meant(value: str, names: Iterable[str]) -> str:
+def _did_you_mean(value: str, names: Iterable[str]) -> str:
     close = difflib.get_close_matches(value.lower(), names, 1, 0.5)
     return f"; did you mean {close[0]}?" if close else ""
 
 
-def _expected(shape: inspect.Type, value: object) -> str:
-    if shapes.is_secret(shape):
-        return f"expected {shapes.words(shape)}"
-    text = f"expected {shapes.words(shape)}, got {shown(value)}"
-    literal = next((each for each in shapes.choices(shape) if isinstance(each, inspect.LiteralType)), None)
+def _expected(type_info: inspect.Type, value: object) -> str:
+    if shapes.is_secret(type_info):
+        return f"expected {shapes.words(type_info)}"
+    text = f"expected {shapes.words(type_info)}, got {shown(value)}"
+    literal = next((each for each in shapes.choices(type_info) if isinstance(each, inspect.LiteralType)), None)
     if literal is not None and isinstance(value, str):
-        text += _meant(value, [str(each) for each in literal.values])
+        text += _did_you_mean(value, [str(each) for each in literal.values])
     return text
 
 
-def _find(tree: Any, place: str) -> tuple[Path, inspect.Type | None, Any]:
+def _find(tree: Any, location: str) -> tuple[Path, inspect.Type | None, Any]:
     """Parse a path from a msgspec error, and return it with the expected type and the actual value."""
     path: Path = ()
-    shape: inspect.Type | None = shapes.root()
+    type_info: inspect.Type | None = shapes.root()
     value = tree
-    for name, index in _STEP.findall(place):
+    for name, index in _STEP.findall(location):
         step: str | int = name
         if index == "...":  # msgspec does not report the dict key
-            step = _invalid_key(value, shapes.child(shape, "") if shape is not None else None)
+            step = _invalid_key(value, shapes.child(type_info, "") if type_info is not None else None)
         elif index:
             step = int(index)
         path = (*path, step)
-        shape = shapes.child(shape, step) if shape is not None else None
+        type_info = shapes.child(type_info, step) if type_info is not None else None
         try:
             value = value[step]
         except (KeyError, IndexError, TypeError):
             value = None
-    return path, shape, value
+    return path, type_info, value
 
 
-def _around(tree: Any, path: Path) -> Any:
+def _parent_of(tree: Any, path: Path) -> Any:
     """Return the section or list that contains the value at ``path``."""
     for step in path[:-1]:
         tree = tree[step]
     return tree
 
 
-def _invalid_key(values: dict[str, object], shape: inspect.Type | None) -> str:
-    """Return the key of the first entry in ``values`` that has a value that ``shape`` does not allow."""
-    literal = shapes.bare(shape) if shape is not None else None
+def _invalid_key(values: dict[str, object], type_info: inspect.Type | None) -> str:
+    """Return the key of the first entry in ``values`` that has a value that ``type_info`` does not allow."""
+    literal = shapes.bare(type_info) if type_info is not None else None
     allowed = literal.values if isinstance(literal, inspect.LiteralType) else ()
     return next((key for key, value in values.items() if value not in allowed), "…")

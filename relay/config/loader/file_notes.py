@@ -24,8 +24,8 @@ def file_notes(path: str) -> Iterator[str]:
 
 def _bare_sections(node: yaml.Node | None, path: schema.Path) -> Iterator[str]:
     """Warn about optional sections with nothing after the colon. Such a section looks enabled, but it is disabled."""
-    shape = schema.at(path)
-    if node is None or shape is None:
+    type_info = schema.at(path)
+    if node is None or type_info is None:
         return
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
@@ -33,8 +33,8 @@ def _bare_sections(node: yaml.Node | None, path: schema.Path) -> Iterator[str]:
     elif isinstance(node, yaml.SequenceNode):
         for index, value in enumerate(node.value):
             yield from _bare_sections(value, (*path, index))
-    elif node.value == "" and len(schema.choices(shape)) > 1 and not schema.is_secret(shape):
-        section, name = schema.section(shape), path[-1]
+    elif node.value == "" and len(schema.choices(type_info)) > 1 and not schema.is_secret(type_info):
+        section, name = schema.section(type_info), path[-1]
         if section is not None:
             required = ", ".join(each.encode_name for each in section.fields if each.required)
             remedy = f"Give it {required}" if required else f"Write `{name}: {{}}` to enable it with its defaults"

@@ -114,8 +114,8 @@ def read_part(part: object, called: str, example: str, section: str, name: str |
             part = parse_yaml(text)
         except yaml.MarkedYAMLError as error:
             mark = error.problem_mark
-            place = "" if mark is None else f" (line {mark.line + 1}, column {mark.column + 1})"
-            raise BadBody(f"{called}: {said(error, text)}{place}") from None
+            position = "" if mark is None else f" (line {mark.line + 1}, column {mark.column + 1})"
+            raise BadBody(f"{called}: {said(error, text)}{position}") from None
         except (yaml.YAMLError, ValueError, RecursionError) as error:
             raise BadBody(f"{called}: {' '.join(str(error).split())}") from None
     if not isinstance(part, dict):
@@ -144,42 +144,42 @@ def review(
         second is the error messages, and the third is the paths of the invalid values. The last is a function that
         reports where the value at a path was set.
     """
-    sentences: list[str] = []
-    tree, source = _whole(path, environ, sentences, sent)
-    places: list[Path] = []
+    problems: list[str] = []
+    tree, source = _whole(path, environ, problems, sent)
+    paths: list[Path] = []
     while True:
         try:
             config = msgspec.convert(tree, Config)
             break
         except msgspec.ValidationError as error:
-            sentence = explain(error, tree, source)
-            if len(sentences) >= ERRORS_MAX or sentence in sentences:
-                raise ConfigError("\n".join(sentences)) from None
-            sentences.append(sentence)
+            text = explain(error, tree, source)
+            if len(problems) >= ERRORS_MAX or text in problems:
+                raise ConfigError("\n".join(problems)) from None
+            problems.append(text)
             try:
-                places.append(mend(error, tree))
+                paths.append(mend(error, tree))
             except LookupError:
-                raise ConfigError("\n".join(sentences)) from None
+                raise ConfigError("\n".join(problems)) from None
         except RecursionError:
             raise ConfigError(f"{source(())}: nested too deeply") from None
-    sentences += _unknown_protocols(config, source)
+    problems += _unknown_protocols(config, source)
     try:
         config = located(with_fabrica_variables(config, environ), environ, os.path.dirname(path or ""))
     except ConfigError as error:
-        sentences.append(f"{source(())}: {error}")
+        problems.append(f"{source(())}: {error}")
 
-    def follow(secret: str | SecretRef, place: Path) -> SecretText:
+    def follow(secret: str | SecretRef, setting_path: Path) -> SecretText:
         try:
-            return _secret_text(secret, place, environ)
+            return _secret_text(secret, setting_path, environ)
         except ConfigError as error:
-            if place not in places:
-                sentences.append(f"{source(place)}: {error}")
-                places.append(place)
+            if setting_path not in paths:
+                problems.append(f"{source(setting_path)}: {error}")
+                paths.append(setting_path)
             return SecretText("")
 
     found = _with_secrets(config, (), follow)
     assert isinstance(found, Config)
-    return found, sentences, places, source
+    return found, problems, paths, source
 
 
 def _whole(
@@ -198,14 +198,14 @@ def _whole(
     if not isinstance(central, dict):
         raise ConfigError(f"{copy}: expected settings, such as `limits: …`")
 
-    def either(place: Path) -> str:
-        layers = [each for each in (own, central) if _at(each, place) is not None]
-        layers = layers or [each for each in (own, central) if _at(each, place[:1]) is not None]
+    def either(setting_path: Path) -> str:
+        layers = [each for each in (own, central) if _at(each, setting_path) is not None]
+        layers = layers or [each for each in (own, central) if _at(each, setting_path[:1]) is not None]
         if not layers or layers[0] is own:
-            return source(place)
-        return copy + ("" if (number := line(place)) is None else f":{number}")
+            return source(setting_path)
+        return copy + ("" if (number := line(setting_path)) is None else f":{number}")
 
-    return coerced(_over(_without_empty_sections(central, shapes.root()), own)), either
+    return coerced(_merge(_without_empty_sections(central, shapes.root()), own)), either
 
 
 def central_copy(data: str, key: str) -> str:
@@ -231,9 +231,9 @@ def remote_config_source(path: str | None, environ: Mapping[str, str]) -> tuple[
     return config.registry, config.data
 
 
-def _at(tree: Tree, place: Path) -> Tree:
+def _at(tree: Tree, setting_path: Path) -> Tree:
     """Return the value at a path in ``tree``, or None if there is none."""
-    for step in place:
+    for step in setting_path:
         try:
             tree = None if isinstance(tree, str) else tree[step]
         except (LookupError, TypeError):
@@ -241,11 +241,11 @@ def _at(tree: Tree, place: Path) -> Tree:
     return tree
 
 
-def _over(under: Tree, over: Tree) -> Tree:
-    """Merge ``over`` into ``under``. Sections are merged recursively; other values, including lists, are replaced."""
-    if not (isinstance(under, dict) and isinstance(over, dict)):
-        return over
-    return under | {name: _over(under.get(name), value) for name, value in over.items()}
+def _merge(under: Tree, overrides: Tree) -> Tree:
+    """Merge ``overrides`` into ``under``, recursing into sections. Other values, including lists, are replaced."""
+    if not (isinstance(under, dict) and isinstance(overrides, dict)):
+        return overrides
+    return under | {name: _merge(under.get(name), value) for name, value in overrides.items()}
 
 
 def _own(
@@ -265,11 +265,11 @@ def _own(
         overrides = override(tree, environ)
         tree = coerced(tree)
 
-    def source(place: Path) -> str:
-        variable = variable_at(overrides, place)
+    def source(setting_path: Path) -> str:
+        variable = variable_at(overrides, setting_path)
         if variable is not None:
             return variable
-        number = line(place) if line is not None else None
+        number = line(setting_path) if line is not None else None
         return (path or "the environment") + ("" if number is None else f":{number}")
 
     return tree, source
@@ -283,17 +283,17 @@ def _unknown_protocols(config: Config, source: Callable[[Path], str]) -> Iterato
     register_protocols(config)
     for section in ("listeners", "standby_listeners"):
         for number, listener in enumerate(getattr(config, section)):
-            for place, name in enumerate(listener.protocols):
+            for index, name in enumerate(listener.protocols):
                 if name not in protocols():
-                    path = (section, number, "protocols", place)
+                    path = (section, number, "protocols", index)
                     yield f"{source(path)}: {dotted(path)}: {not_one_of(protocols(), name)}"
 
 
-def _without_empty_sections(tree: dict[str, Tree], shape: inspect.StructType) -> dict[str, Tree]:
+def _without_empty_sections(tree: dict[str, Tree], type_info: inspect.StructType) -> dict[str, Tree]:
     """Drop empty sections (``limits:`` alone is null in YAML), so that their defaults apply."""
     found = {}
     for name, value in tree.items():
-        field = shapes.field(shape, name) if isinstance(name, str) else None
+        field = shapes.field(type_info, name) if isinstance(name, str) else None
         inner = shapes.bare(field.type) if field is not None else None
         if isinstance(inner, inspect.StructType):
             if value is None:
@@ -373,10 +373,10 @@ def _secret_text(secret: str | SecretRef, path: Path, environ: Mapping[str, str]
         if not text:
             raise ConfigError(f"{dotted(path)}: the variable {secret.env} is not set")
     else:
-        what = f"{dotted(path)}: {secret.file}"
-        text = read_text(secret.file, SECRET_BYTES_MAX, what).rstrip("\r\n")
+        label = f"{dotted(path)}: {secret.file}"
+        text = read_text(secret.file, SECRET_BYTES_MAX, label).rstrip("\r\n")
         if not text:
-            raise ConfigError(f"{what}: the file is empty")
+            raise ConfigError(f"{label}: the file is empty")
     return SecretText(text)
 
 
@@ -407,12 +407,12 @@ def _with_secrets(
         return tuple(_with_secrets(each, (*path, index), use, other) for index, each in enumerate(value))
     if not isinstance(value, msgspec.Struct):
         return other(value)
-    shape = shapes.struct(type(value))
+    type_info = shapes.struct(type(value))
     changes = {}
-    for each in shape.fields:
-        old, place = getattr(value, each.name), (*path, each.encode_name)
+    for each in type_info.fields:
+        old, setting_path = getattr(value, each.name), (*path, each.encode_name)
         if shapes.is_secret(each.type):
-            changes[each.name] = old if old is None else use(old, place)
+            changes[each.name] = old if old is None else use(old, setting_path)
         else:
-            changes[each.name] = _with_secrets(old, place, use, other)
+            changes[each.name] = _with_secrets(old, setting_path, use, other)
     return msgspec.structs.replace(value, **changes)

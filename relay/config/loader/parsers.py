@@ -27,7 +27,7 @@ from relay.errors import ConfigError
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 LINES_LISTED_MAX: Final = 20
 _TAB: Final = "YAML is indented with spaces, and this line begins with a tab"
-_PLAINLY: Final = (
+_PLAIN_MESSAGES: Final = (
     ("the indentation of this line does not fit the lines above it", "expected <block end>"),
     ("a colon is not possible here; check the indentation, or put the text in quotes", "mapping values are"),
 )
@@ -92,9 +92,9 @@ def _reject_invisible(text: str, parse: Callable[[str], tuple[Tree, Line]], path
 
     if cleaned(text) == text:
         return
-    written, meant = outline(text), outline(cleaned(text))
+    written, intended = outline(text), outline(cleaned(text))
     found = list(invisible_characters(text))
-    if (written != meant and meant is not ConfigError) or (found and written is ConfigError):
+    if (written != intended and intended is not ConfigError) or (found and written is ConfigError):
         found = found or list(invisible_characters(text, everywhere=True))
         raise ConfigError("\n".join(f"{path}:{number}: {message}" for number, message in found[:LINES_LISTED_MAX]))
 
@@ -184,7 +184,7 @@ def said(error: yaml.MarkedYAMLError, text: str) -> str:
     written = "" if mark is None else "".join(text.splitlines()[mark.line : mark.line + 1])
     if masked_line(written) != written and not any(each in problem for each in ("is given twice", "'<stream end>'")):
         return "this line cannot be read; put the value in quotes"
-    plain = next((words for words, theirs in _PLAINLY if theirs in problem), "")
+    plain = next((words for words, parser_text in _PLAIN_MESSAGES if parser_text in problem), "")
     return plain or ", ".join(each for each in (error.context, problem) if each)
 
 
@@ -201,7 +201,7 @@ def _tabbed(text: str) -> dict[int, str]:
     return found
 
 
-def _without_tabs(text: str, path: str, told: list[str]) -> str:
+def _without_tabs(text: str, path: str, notes: list[str]) -> str:
     """If tabs prevent ``text`` from parsing, replace them with spaces and record an error for each such line."""
     tabbed = _tabbed(text)
     if not tabbed:
@@ -209,7 +209,7 @@ def _without_tabs(text: str, path: str, told: list[str]) -> str:
     try:
         parse_yaml(text)
     except yaml.YAMLError:
-        told += [f"{path}:{number + 1}: {_TAB}; write `{masked_line(line)}`" for number, line in tabbed.items()]
+        notes += [f"{path}:{number + 1}: {_TAB}; write `{masked_line(line)}`" for number, line in tabbed.items()]
         return "\n".join(tabbed.get(number, line) for number, line in enumerate(text.splitlines()))
     except (ValueError, RecursionError):
         pass  # the caller reports this when it parses the text

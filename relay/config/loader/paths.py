@@ -59,8 +59,8 @@ def found(path: str, environ: Mapping[str, str], folder: str = "") -> str:
         text = os.path.expanduser(text)
         if text.startswith("~"):
             raise ConfigError(f"{path}: there is no home directory of {text[1:].partition('/')[0] or 'this user'}")
-    beside = os.path.join(folder, text)
-    return beside if folder and not os.path.lexists(text) and os.path.lexists(beside) else text
+    relative_to_file = os.path.join(folder, text)
+    return relative_to_file if folder and not os.path.lexists(text) and os.path.lexists(relative_to_file) else text
 
 
 def located(value: Section, environ: Mapping[str, str], folder: str = "") -> Section:

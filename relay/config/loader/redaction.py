@@ -13,7 +13,7 @@ from relay.config.loader import schema as shapes
 from relay.util.redaction import MASK as MASK
 from relay.util.redaction import is_secret_name, redact
 
-_ALSO: Final = frozenset(("passwd", "password", "secret", "token"))
+_COMMON_SECRET_NAMES: Final = frozenset(("passwd", "password", "secret", "token"))
 """Common names for secrets, which are masked even where they are not valid settings."""
 
 
@@ -49,11 +49,11 @@ def _pattern() -> re.Pattern[str]:
 
 @functools.cache
 def _names() -> frozenset[str]:
-    return _ALSO | frozenset(_secrets(shapes.root()))
+    return _COMMON_SECRET_NAMES | frozenset(_secrets(shapes.root()))
 
 
-def _secrets(shape: inspect.StructType) -> Iterator[str]:
-    for field in shape.fields:
+def _secrets(type_info: inspect.StructType) -> Iterator[str]:
+    for field in type_info.fields:
         inner = field.type
         for each in shapes.choices(inner):
             if isinstance(each, inspect.VarTupleType):

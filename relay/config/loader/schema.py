@@ -39,12 +39,12 @@ def struct(cls: type[msgspec.Struct]) -> inspect.StructType:
     return _structs[cls]
 
 
-def _remember(shape: inspect.Type) -> None:
-    """Cache the type information of every section within ``shape``.
+def _remember(type_info: inspect.Type) -> None:
+    """Cache the type information of every section within ``type_info``.
 
     Otherwise each later lookup of a section would evaluate all of its annotations again.
     """
-    for each in choices(shape):
+    for each in choices(type_info):
         if isinstance(each, inspect.StructType) and each.cls not in _structs:
             _structs[each.cls] = each
             for setting in each.fields:
@@ -130,8 +130,8 @@ def sample(shape: inspect.Type) -> object:
         case inspect.BoolType():
             return False
         case inspect.IntType() | inspect.FloatType():
-            least = found.ge if found.ge is not None else found.gt + 1 if found.gt is not None else 1
-            return least if found.le is None else min(least, found.le)
+            minimum = found.ge if found.ge is not None else found.gt + 1 if found.gt is not None else 1
+            return minimum if found.le is None else min(minimum, found.le)
         case inspect.LiteralType():
             return found.values[0]
         case inspect.VarTupleType():
@@ -163,48 +163,48 @@ def words(shape: inspect.Type) -> str:
     return kinds[0] if len(kinds) == 1 else f"{', '.join(kinds[:-1])} or {kinds[-1]}"
 
 
-def _words(shape: inspect.Type) -> str:
-    match shape:
+def _words(type_info: inspect.Type) -> str:
+    match type_info:
         case inspect.BoolType():
             return "true or false"
         case inspect.IntType():
-            return f"a whole number{bounds(shape)}"
+            return f"a whole number{bounds(type_info)}"
         case inspect.FloatType():
-            return f"a number{bounds(shape)}"
+            return f"a number{bounds(type_info)}"
         case inspect.StrType():
-            return f"text{_length(shape)}"
+            return f"text{_length(type_info)}"
         case inspect.LiteralType():
-            return f"one of {', '.join(map(str, shape.values))}"
+            return f"one of {', '.join(map(str, type_info.values))}"
         case inspect.VarTupleType():
-            if shape.max_length is not None:
-                return f"a list of {shape.min_length or 0} to {shape.max_length} entries"
-            return f"a list{' with at least one entry' if shape.min_length else ''}"
+            if type_info.max_length is not None:
+                return f"a list of {type_info.min_length or 0} to {type_info.max_length} entries"
+            return f"a list{' with at least one entry' if type_info.min_length else ''}"
         case inspect.StructType() | inspect.DictType():
             return "a section of settings"
         case inspect.NoneType():
             return "null"
         case inspect.AnyType():
             return "any value"
-    raise AssertionError(f"the configuration has a kind of value without words: {shape!r}")
+    raise AssertionError(f"the configuration has a kind of value without words: {type_info!r}")
 
 
 def bounds(shape: inspect.IntType | inspect.FloatType) -> str:
     """Describe a number's bounds, as a suffix such as " of at least 1"."""
-    least = f" above {_number(shape.gt)}" if shape.gt is not None else ""
+    minimum = f" above {_number(shape.gt)}" if shape.gt is not None else ""
     if shape.ge is not None:
-        least = f" of at least {_number(shape.ge)}"
+        minimum = f" of at least {_number(shape.ge)}"
     if shape.le is None or shape.le == WHOLE_MAX:
-        return least
-    return f"{least}{' and' if least else ''} at most {_number(shape.le)}"
+        return minimum
+    return f"{minimum}{' and' if minimum else ''} at most {_number(shape.le)}"
 
 
 def _number(value: float) -> str:
     return str(int(value)) if math.isfinite(value) and value == int(value) else str(value)
 
 
-def _length(shape: inspect.StrType) -> str:
-    if shape.pattern is not None:
-        return f" that matches {shape.pattern}"
-    if shape.max_length is not None:
-        return f" of {shape.min_length or 0} to {shape.max_length} characters"
-    return " that is not empty" if shape.min_length else ""
+def _length(type_info: inspect.StrType) -> str:
+    if type_info.pattern is not None:
+        return f" that matches {type_info.pattern}"
+    if type_info.max_length is not None:
+        return f" of {type_info.min_length or 0} to {type_info.max_length} characters"
+    return " that is not empty" if type_info.min_length else ""

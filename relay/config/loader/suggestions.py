@@ -74,27 +74,27 @@ def corrected_name(path: Path, beside: Any) -> str:
         return _address(beside)
     if len(path) == 1 and name in PORTS and (address := endpoint_for(value, _host(beside))):
         return f"write `{line_for('listeners', [{'address': address, 'protocols': ['http', 'websocket']}])}`"
-    homes = _sections_by_setting().get(name, ())
-    if len(homes) > 1 and len(path) > 1 and (parent := shapes.section(shapes.at(path[:-1]) or shapes.root())):
+    sections = _sections_by_setting().get(name, ())
+    if len(sections) > 1 and len(path) > 1 and (parent := shapes.section(shapes.at(path[:-1]) or shapes.root())):
         # Several sections have this name, so it is more likely a guess or a typo than a misplaced setting.
         names = [each.encode_name for each in parent.fields]
         if difflib.get_close_matches(name, names, 1, TYPO_SIMILARITY_MIN):
             return ""
         return f"the settings of {shapes.dotted(path[:-1])} are {', '.join(names)}"
-    if not 0 < len(homes) <= SECTIONS_MAX:
+    if not 0 < len(sections) <= SECTIONS_MAX:
         return ""
-    if homes == ("",):
+    if sections == ("",):
         return "it belongs to the top level: write it without indentation"
-    places = [f"each of {each[:-2]}" if each.endswith("[]") else each or "the top level" for each in homes]
-    where = f"it belongs to {' or '.join(places)}"
-    if len(homes) > 1 or "[" in homes[0]:
-        return where
-    first, *inner = homes[0].split(".")
+    locations = [f"each of {each[:-2]}" if each.endswith("[]") else each or "the top level" for each in sections]
+    hint = f"it belongs to {' or '.join(locations)}"
+    if len(sections) > 1 or "[" in sections[0]:
+        return hint
+    first, *inner = sections[0].split(".")
     written: object = {name: value}
     for section in reversed(inner):
         written = {section: written}
     line = line_for(first, written)
-    return f"{where}: write `{line}`" if line else where
+    return f"{hint}: write `{line}`" if line else hint
 
 
 def _address(listener: dict[str, Any]) -> str:
@@ -128,13 +128,13 @@ def _sections_by_setting() -> dict[str, tuple[str, ...]]:
     return {name: tuple(sections) for name, sections in found.items()}
 
 
-def _settings(shape: inspect.StructType, section: str) -> Iterator[tuple[str, str]]:
-    for field in shape.fields:
+def _settings(type_info: inspect.StructType, section: str) -> Iterator[tuple[str, str]]:
+    for field in type_info.fields:
         yield section, field.encode_name
-        inner, place = field.type, f"{section}.{field.encode_name}" if section else field.encode_name
+        inner, setting_path = field.type, f"{section}.{field.encode_name}" if section else field.encode_name
         for each in shapes.choices(inner):
             if isinstance(each, inspect.VarTupleType):
-                inner, place = each.item_type, f"{place}[]"
+                inner, setting_path = each.item_type, f"{setting_path}[]"
         found = shapes.section(inner)
         if found is not None and not shapes.is_secret(inner):
-            yield from _settings(found, place)
+            yield from _settings(found, setting_path)

@@ -92,37 +92,39 @@ def _root(text: str) -> _Element:
     return stack[0].children[0]
 
 
-def _value(element: _Element, shape: inspect.Type | None, path: schema.Path, lines: dict[schema.Path, int]) -> Any:
+def _value(element: _Element, type_info: inspect.Type | None, path: schema.Path, lines: dict[schema.Path, int]) -> Any:
     lines[path] = element.line
     if element.null:
         return None
     if not element.children:
-        is_section = _allows(shape, inspect.StructType, inspect.DictType) and not _allows(shape, inspect.StrType)
+        is_section = _allows(type_info, inspect.StructType, inspect.DictType) and not _allows(
+            type_info, inspect.StrType
+        )
         return {} if is_section and not element.text else element.text
     groups: dict[str, list[_Element]] = {}
     for each in element.children:
         groups.setdefault(each.name, []).append(each)
     return {
-        name: _setting(group, shape and schema.child(shape, name), (*path, name), lines)
+        name: _setting(group, type_info and schema.child(type_info, name), (*path, name), lines)
         for name, group in groups.items()
     }
 
 
 def _setting(
-    group: list[_Element], shape: inspect.Type | None, path: schema.Path, lines: dict[schema.Path, int]
+    group: list[_Element], type_info: inspect.Type | None, path: schema.Path, lines: dict[schema.Path, int]
 ) -> Any:
     """Convert a group of sibling elements with the same name to the value of one setting."""
-    first, is_list = group[0], _allows(shape, inspect.VarTupleType)
+    first, is_list = group[0], _allows(type_info, inspect.VarTupleType)
     if len(group) == 1 and (first.null or not is_list):
-        return _value(first, shape, path, lines)
-    if not (is_list or shape is None or _allows(shape, inspect.AnyType)):
+        return _value(first, type_info, path, lines)
+    if not (is_list or type_info is None or _allows(type_info, inspect.AnyType)):
         raise ConfigError(f":{group[1].line}: {first.name} is given twice, first in line {first.line}")
     lines[path] = first.line
     if len(group) == 1 and not (first.text or first.children):
         return []
-    item = shape and schema.child(shape, 0)
+    item = type_info and schema.child(type_info, 0)
     return [_value(each, item, (*path, index), lines) for index, each in enumerate(group)]
 
 
-def _allows(shape: inspect.Type | None, *kinds: type) -> bool:
-    return shape is not None and any(isinstance(each, kinds) for each in schema.choices(shape))
+def _allows(type_info: inspect.Type | None, *kinds: type) -> bool:
+    return type_info is not None and any(isinstance(each, kinds) for each in schema.choices(type_info))

@@ -176,7 +176,7 @@ class WampAuthenticator:
             raise Unauthenticated(WRONG)
         nonce = base64.b64encode(os.urandom(challenge_auth.NONCE_BYTES)).decode()
         exchange = scram.ScramExchange(extra["first"], salted, nonce)
-        prompt = AuthChallenge(scram.METHOD, {"data": exchange.question})
+        prompt = AuthChallenge(scram.METHOD, {"data": exchange.server_first})
         final = str(await peer.challenge(prompt))
         answer = exchange.answer(final) if salted.key else None
         if known is None or answer is None:

@@ -139,7 +139,7 @@ def _about_things(
 
     def match(caller: Session, uri: str) -> Answer:
         name = names.to_name(uri)
-        found = [each for each in all_of(caller.realm).values() if entry(each.uri, each.match).takes(name)]
+        found = [each for each in all_of(caller.realm).values() if entry(each.uri, each.match).matches(name)]
         # Exact matches come first, then prefixes (longest first), then wildcards.
         found.sort(key=lambda each: (KINDS.index(each.match), -len(each.uri)))
         ids = [each.id for each in found]

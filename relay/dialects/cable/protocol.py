@@ -55,13 +55,13 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         self._hello_sent = self._welcomed = False
         self._calls: dict[bytes, int] = {}
         """Maps the Cable ID of each call that the client has not answered to the core's sequence number."""
-        self._to_me = ("", NO_PROPERTIES)
+        self._own_user_properties = ("", NO_PROPERTIES)
         """The session's user, and the cached properties of a message addressed to that user."""
 
     def size_of(self, data: bytes, at: int) -> int:
         return packets.size_of(data, at)
 
-    def take(self, frame: bytes) -> Iterable[Message]:
+    def handle_frame(self, frame: bytes) -> Iterable[Message]:
         # Fast path: from one user to another.
         plain = packets.to_user(frame) if self._hello_sent and not self._copies else None
         if plain is not None and (not self._table or self._table.get(plain[0]) == "user"):
@@ -72,12 +72,16 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             return (self._connect(body),)
         match body.type:
             case packets.MESSAGE:
-                return self._message(body.byte(), _carried(body), body.rest())
+                return self._message(body.byte(), _forwarded_properties(body), body.rest())
             case packets.REQUEST:
                 number, name = body.data(2), names.to_name(body.text())
-                return (_with(kinds.PULL, name, _carried(body), body.rest(), self.ask(number)),)
+                return (
+                    _message_with(kinds.PULL, name, _forwarded_properties(body), body.rest(), self.add_pending(number)),
+                )
             case packets.RESPONSE:
-                return self._response(self._calls.pop(body.data(2), 0), body.byte(), _carried(body), body.rest())
+                return self._response(
+                    self._calls.pop(body.data(2), 0), body.byte(), _forwarded_properties(body), body.rest()
+                )
             case packets.PING:
                 self.line.write(packet(packets.PONG))
             case packets.CLOSE:
@@ -94,9 +98,9 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         if message.kind == kinds.PUSH and message.fields is None:
             # Fast path: from one user to another.
             user = self.identity.user
-            if self._to_me[0] != user:
-                self._to_me = user, packets.properties({USER: user} if user else {})
-            body = mapping.BYTES.get(message.name, b"\0") + self._to_me[1] + message.body
+            if self._own_user_properties[0] != user:
+                self._own_user_properties = user, packets.properties({USER: user} if user else {})
+            body = mapping.BYTES.get(message.name, b"\0") + self._own_user_properties[1] + message.body
             self.line.write(packets.head(packets.MESSAGE, len(body)), body, key, flags)
         elif message.kind in ONE_WAY_KINDS:
             self.line.write(b"", shared.packet or self._encode_message(shared), key, flags)
@@ -110,13 +114,15 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             self.line.write(packet(packets.PING))
         elif message.kind == kinds.WELCOME:
             self._welcomed = True
-            self._coded(packets.CONNACK, mapping.ACCEPTED)
+            self._write_code(packets.CONNACK, mapping.ACCEPTED)
         elif message.kind == kinds.GOODBYE:
             if self.refused is not None and not self._welcomed:
-                self._coded(packets.CONNACK, mapping.SERVER_ERROR if self.refused.temporary else mapping.AUTH_FAILED)
+                self._write_code(
+                    packets.CONNACK, mapping.SERVER_ERROR if self.refused.temporary else mapping.AUTH_FAILED
+                )
             else:
                 reason = read(message, Goodbye).reason
-                self._coded(packets.CLOSE, mapping.CLOSE_CODES.get(reason, mapping.INTERNAL_ERROR))
+                self._write_code(packets.CLOSE, mapping.CLOSE_CODES.get(reason, mapping.INTERNAL_ERROR))
 
     # --- from the client --------------------------------------------------------------------------------------------
 
@@ -129,7 +135,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         options = self.setting.listener.cable
         shared = str(options.shared_password)
         if shared and not hmac.compare_digest(password.encode(), shared.encode()):
-            self._coded(packets.CONNACK, mapping.AUTH_FAILED)
+            self._write_code(packets.CONNACK, mapping.AUTH_FAILED)
             self.line.rejected(errors.Unauthenticated(WRONG_PASSWORD), kinds.HELLO)
             raise errors.RemoteProtocolError(WRONG_PASSWORD)
         if shared or not options.passwords:
@@ -143,32 +149,36 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         to = self._table.get(kind) if self._table else named
         if kind not in self._copies:
             return self._routed(to, kind, properties, payload)
-        about = {"toUser": properties.get(USER), "toChannel": properties.get(CHANNEL), "fromClient": self._client}
-        copy = _with(kinds.PUBLISH, self._copies[kind], {}, payload, more={k: v for k, v in about.items() if v})
+        routing = {"toUser": properties.get(USER), "toChannel": properties.get(CHANNEL), "fromClient": self._client}
+        copy = _message_with(
+            kinds.PUBLISH, self._copies[kind], {}, payload, more={k: v for k, v in routing.items() if v}
+        )
         routed = self._routed(to, kind, properties, payload)
         return (*routed, copy) if routed or to == "none" else NOTHING
 
     def _routed(self, to: To | None, kind: int, properties: Properties, payload: bytes) -> tuple[Message, ...]:
         if to == "user" and USER in properties:
-            return (_with(kinds.PUSH, NAMES[kind], properties, payload, fields={kinds.USER: properties.pop(USER)}),)
+            return (
+                _message_with(kinds.PUSH, NAMES[kind], properties, payload, fields={kinds.USER: properties.pop(USER)}),
+            )
         if to == "channel" and CHANNEL in properties:
             channel = names.to_name(properties.pop(CHANNEL))
             declared = {mapping.KIND: str(kind)} if kind else None
-            return (_with(kinds.PUBLISH, channel, properties, payload, more=declared),)
+            return (_message_with(kinds.PUBLISH, channel, properties, payload, more=declared),)
         if to == "all":
-            return (_with(kinds.PUSH, NAMES[kind], properties, payload, 0, {kinds.ALL: True}, mapping.TO_ALL),)
+            return (_message_with(kinds.PUSH, NAMES[kind], properties, payload, 0, {kinds.ALL: True}, mapping.TO_ALL),)
         if to == "procedure":
-            return (_with(kinds.PUSH, NAMES[kind], properties, payload),)
+            return (_message_with(kinds.PUSH, NAMES[kind], properties, payload),)
         if to != "none":
-            why = "is not in cable.kinds" if to is None else f"names no {to}"
-            self.setting.warn("cable kind", f"cable: dropped a message of kind {kind} that {why}")
+            reason = "is not in cable.kinds" if to is None else f"names no {to}"
+            self.setting.warn("cable kind", f"cable: dropped a message of kind {kind} that {reason}")
         return NOTHING
 
     def _response(self, seq: int, status: int, properties: Properties, payload: bytes) -> Iterable[Message]:
         if not seq:
             return NOTHING
         if status == mapping.OK:
-            return (_with(kinds.REPLY, "", properties, payload, seq),)
+            return (_message_with(kinds.REPLY, "", properties, payload, seq),)
         code = mapping.ERRORS.get(status, errors.APPLICATION_CODE_MIN)
         error_message = payload.decode(errors="replace") or f"the client answered with the status {status}"
         fields: Fields = {kinds.ERROR_CODE: code, kinds.OUTCOME: "unknown"}
@@ -182,9 +192,9 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         properties = properties_of(message)
         for_all = message.kind == kinds.EVENT or mapping.TO_ALL.items() <= message.get(kinds.METADATA, {}).items()
         if message.kind == kinds.EVENT:
-            properties = _before(CHANNEL, names.to_text(message.name), properties)
+            properties = _prepend_property(CHANNEL, names.to_text(message.name), properties)
         elif user and not for_all:
-            properties = _before(USER, user, properties)
+            properties = _prepend_property(USER, user, properties)
         body = b"%c%b%b" % (mapping.kind_of(message), packets.properties(properties), message.body)
         found = packet(packets.MESSAGE, body)
         if for_all:
@@ -215,11 +225,11 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         body = before + message.body
         self.line.write(packets.head(packets.REQUEST, len(body)), body)
 
-    def _coded(self, type_: int, code: int) -> None:
+    def _write_code(self, type_: int, code: int) -> None:
         self.line.write(packet(type_, bytes((code,)) + NO_PROPERTIES))
 
 
-def _carried(body: Reader) -> Properties:
+def _forwarded_properties(body: Reader) -> Properties:
     """Read the properties to forward.
 
     The client ID is omitted, because it serves only to identify the sender of a datagram.
@@ -229,7 +239,7 @@ def _carried(body: Reader) -> Properties:
     return properties
 
 
-def _with(
+def _message_with(
     kind: int, name: str, properties: Properties, payload: bytes, seq: int = 0, fields: Fields | None = None,
     more: dict[str, str] | None = None,
 ) -> Message:  # fmt: skip
@@ -239,7 +249,7 @@ def _with(
     return Message(kind, name, payload, codec_of(payload), 0, seq, fields)
 
 
-def _before(key: int, value: str, properties: Properties) -> Properties:
+def _prepend_property(key: int, value: str, properties: Properties) -> Properties:
     """Add a property at the start of a list of properties.
 
     It replaces any property with the same key, so the sender cannot forge it. It comes first so that it is kept if the

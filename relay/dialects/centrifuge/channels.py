@@ -42,15 +42,15 @@ class Subscription:
         info: The information shown to other subscribers, in the format of ``client_info``.
         delta: Whether publications are sent as deltas against ``base``.
         base: The previous payload, or None if the client has none.
-        wants: The filter on publication tags, or None to receive everything.
+        tag_filter: The filter on publication tags, or None to receive everything.
     """
 
-    __slots__ = ("base", "delta", "info", "join_leave", "live", "wants")
+    __slots__ = ("base", "delta", "info", "join_leave", "live", "tag_filter")
 
     def __init__(self, join_leave: bool = False, live: bool = False, info: Any = None) -> None:
         self.info = info
         self.join_leave = join_leave
         self.live = live
         self.delta = False
-        self.wants: Test | None = None
+        self.tag_filter: Test | None = None
         self.base: bytes | None = None

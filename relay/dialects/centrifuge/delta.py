@@ -101,26 +101,26 @@ def _blocks(old: bytes, new: bytes, start: int, end: int) -> Iterator[Piece]:
 
 def _head(one: bytes, other: bytes) -> int:
     """Return the length of the common prefix."""
-    least, most = 0, min(len(one), len(other))
-    while least < most:
-        size = (least + most + 1) // 2
-        if one.startswith(other[least:size], least):
-            least = size
+    low, high = 0, min(len(one), len(other))
+    while low < high:
+        size = (low + high + 1) // 2
+        if one.startswith(other[low:size], low):
+            low = size
         else:
-            most = size - 1
-    return least
+            high = size - 1
+    return low
 
 
 def _tail(one: bytes, other: bytes) -> int:
     """Return the length of the common suffix."""
-    least, most = 0, min(len(one), len(other))
-    while least < most:
-        size = (least + most + 1) // 2
-        if one.endswith(other[len(other) - size : len(other) - least], 0, len(one) - least):
-            least = size
+    low, high = 0, min(len(one), len(other))
+    while low < high:
+        size = (low + high + 1) // 2
+        if one.endswith(other[len(other) - size : len(other) - low], 0, len(one) - low):
+            low = size
         else:
-            most = size - 1
-    return least
+            high = size - 1
+    return low
 
 
 def _character_boundary(data: bytes, at: int, step: int) -> int:

@@ -40,8 +40,8 @@ _connect: Final = msgspec.json.Decoder(c.Connect).decode
 
 def target_of(address: str) -> tuple[str, Target]:
     """Parse a client's session address. Return the realm, and a ``Target`` that routes commands to the session."""
-    secret, _, place = address.partition(SEPARATOR)
-    session, _, realm = place.partition(SEPARATOR)
+    secret, _, location = address.partition(SEPARATOR)
+    session, _, realm = location.partition(SEPARATOR)
     return realm, Target.for_commands(session, secret)
 
 
@@ -56,7 +56,7 @@ class HttpStreamCentrifuge(CentrifugeProtocol, HttpStreamProtocol):
     def commanded(self, proof: str, data: bytes) -> bool:
         if not hmac.compare_digest(proof.encode(), self._secret.encode()):
             return False
-        self.line.hear(data)
+        self.line.feed(data)
         return True
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
@@ -71,7 +71,7 @@ class HttpStreamCentrifuge(CentrifugeProtocol, HttpStreamProtocol):
         if code == codes.CLOSES[kinds.NORMAL]:
             return b""
         document = {"push": {"disconnect": {"code": code, "reason": text}}}
-        return self.before + self.form.write(document) + self.after
+        return self.before + self.serializer.write(document) + self.after
 
 
 class JsonLines(HttpStreamCentrifuge, CentrifugeJson):
@@ -157,7 +157,7 @@ class UnidirectionalLines(Unidirectional, HttpStreamProtocol):
         code = self.close_code(reason)
         if code == codes.CLOSES[kinds.NORMAL]:
             return b""
-        return self.before + self.form.write({"disconnect": {"code": code, "reason": text}}) + self.after
+        return self.before + self.serializer.write({"disconnect": {"code": code, "reason": text}}) + self.after
 
 
 class UnidirectionalEvents(UnidirectionalLines):

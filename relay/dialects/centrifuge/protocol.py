@@ -53,9 +53,9 @@ PUSH_FIELDS: Final = ("recoverable", "positioned", "epoch", "offset", "data")
 
 
 class CentrifugeProtocol(DialectProtocol):
-    """Translates between a Centrifuge client and the core. Subclasses choose the encoding by setting ``form``."""
+    """Translates between a Centrifuge client and the core. Subclasses choose the encoding by setting ``serializer``."""
 
-    form: ClassVar[Encoding]
+    serializer: ClassVar[Encoding]
     uses_expire_at = True
     answers_pings = True
     """Whether the client answers pings."""
@@ -66,20 +66,20 @@ class CentrifugeProtocol(DialectProtocol):
         super().__init__(setting)
         self.state = WAITING
         self._options = setting.listener.centrifuge
-        self._requests = CommandHandler(setting, self.form, self._write_reply)
+        self._requests = CommandHandler(setting, self.serializer, self._write_reply)
         self.ready = self._requests.ready
-        self._unwanted: list[str] = []
+        self._to_unsubscribe: list[str] = []
         """Channels whose subscription the core accepted although the client got an error. They must be unsubscribed."""
         self._connect_id = 0
         self._welcome: Welcome | None = None
         """The core's welcome, held until the connect reply is sent."""
         self._user = self._session = ""
-        self._own: dict[str, Json] = {}
+        self._server_subscriptions: dict[str, Json] = {}
         """The server-side subscriptions to list in the connect reply."""
         self._missing = 0
         """The number of server-side subscriptions that the core has not answered yet."""
-        self._held: list[bytes] = []
-        self._held_bytes = 0
+        self._buffered: list[bytes] = []
+        self._buffered_bytes = 0
         self._close = 0
         """A close code that overrides the one derived from relay's close reason."""
         self._pinged_at = 0.0
@@ -91,9 +91,9 @@ class CentrifugeProtocol(DialectProtocol):
         try:
             if len(data) > self.frame_bytes_max:
                 raise FrameTooLarge(f"the message has {len(data)} bytes; at most {self.frame_bytes_max} are allowed")
-            while self._unwanted:
-                yield Message(kinds.UNSUBSCRIBE, self._unwanted.pop())
-            for id_, request in self.form.read(data, self._options.commands_max):
+            while self._to_unsubscribe:
+                yield Message(kinds.UNSUBSCRIBE, self._to_unsubscribe.pop())
+            for id_, request in self.serializer.read(data, self._options.commands_max):
                 if request is None:
                     yield Message(kinds.PONG)
                 elif (self.state == WAITING) != (type(request) is c.Connect):
@@ -109,7 +109,7 @@ class CentrifugeProtocol(DialectProtocol):
 
     def closed(self) -> None:
         """Release the client's channel names at once, instead of at the next garbage collection."""
-        self._requests.asked.clear()
+        self._requests.pending.clear()
         self._requests.channels.clear()
         self._requests.claims = claims_of("")
 
@@ -118,16 +118,16 @@ class CentrifugeProtocol(DialectProtocol):
         self._connect_id = id_
         claims = self._requests.claims = claims_of(request.token)
         client = f"{request.name}/{request.version}".strip("/") or "Centrifuge"
-        given = request.data if bytes(request.data) else None
+        client_data = request.data if bytes(request.data) else None
         self._requests.user = claims.sub
-        wanted = dict.fromkeys([*claims.channels, *claims.subs], c.Subscribe())
-        wanted |= {
+        subscriptions = dict.fromkeys([*claims.channels, *claims.subs], c.Subscribe())
+        subscriptions |= {
             channel: command for channel, command in request.subs.items()
-            if self._requests.may(channel) and (channel in wanted or not is_private(channel))
+            if self._requests.may(channel) and (channel in subscriptions or not is_private(channel))
         }  # fmt: skip
-        self._missing = len(wanted)
-        yield write(kinds.HELLO, Login(token=request.token, client=client, info=given))
-        for channel, command in wanted.items():
+        self._missing = len(subscriptions)
+        yield write(kinds.HELLO, Login(token=request.token, client=client, info=client_data))
+        for channel, command in subscriptions.items():
             own = claims.subs.get(channel) or ServerSideSubscription()
             try:
                 message = self._requests.join(0, msgspec.structs.replace(command, channel=channel, token=""), own)
@@ -156,7 +156,7 @@ class CentrifugeProtocol(DialectProtocol):
         if kind == kinds.EVENT:
             subscription = self._requests.channels.get(message.name)
             if subscription is not None and subscription.live:
-                if subscription.wants is not None and not subscription.wants(message.get(kinds.TAGS) or {}):
+                if subscription.tag_filter is not None and not subscription.tag_filter(message.get(kinds.TAGS) or {}):
                     return
                 if subscription.delta:
                     data = shared.after(subscription.base)
@@ -167,7 +167,7 @@ class CentrifugeProtocol(DialectProtocol):
                 else:
                     self._write(shared.data, key, flags)
         elif kind in (kinds.REPLY, kinds.ERROR):
-            if message.seq in self._requests.asked:
+            if message.seq in self._requests.pending:
                 self._answered(message)
         elif kind == kinds.WELCOME:
             welcome = self._welcome = read(message, Welcome)
@@ -185,40 +185,40 @@ class CentrifugeProtocol(DialectProtocol):
             self._write(shared.data)
 
     def _answered(self, message: Message) -> None:
-        asked = self._requests.asked[message.seq]
-        request = asked.request
+        pending = self._requests.pending[message.seq]
+        request = pending.request
         if message.flags & kinds.MORE:
             if type(request) is c.History:
                 try:
-                    asked.found.append(publication(message, self.form))
+                    pending.found.append(publication(message, self.serializer))
                 except BadBody as error:
                     skipped = BadBody(f"a publication was left out of the history: {error}")
-                    self.line.rejected(skipped, kinds.HISTORY, asked.name)
+                    self.line.rejected(skipped, kinds.HISTORY, pending.name)
             return
-        del self._requests.asked[message.seq]
+        del self._requests.pending[message.seq]
         if type(request) is c.Subscribe:
-            self._joined(asked, message)
+            self._joined(pending, message)
         elif message.kind == kinds.ERROR:
             if type(request) is c.Refresh:
                 self._refresh_failed(message)
             else:
-                self._write_reply({"id": asked.id, "error": codes.error_of(message)})
+                self._write_reply({"id": pending.id, "error": codes.error_of(message)})
         elif type(request) is c.History:
-            self._write_reply({"id": asked.id} | replies.history(message, asked))
+            self._write_reply({"id": pending.id} | replies.history(message, pending))
         else:
-            what, result = _RESULTS[type(request)]
+            reply_key, result = _RESULTS[type(request)]
             try:
-                self._reply(asked.id, what, result(self, asked, message))
+                self._reply(pending.id, reply_key, result(self, pending, message))
             except BadBody as error:
-                self._write_reply({"id": asked.id, "error": codes.error(codes.INTERNAL, str(error))})
+                self._write_reply({"id": pending.id, "error": codes.error(codes.INTERNAL, str(error))})
 
-    def _refreshed(self, asked: PendingCommand, message: Message) -> Json:
+    def _refreshed(self, pending: PendingCommand, message: Message) -> Json:
         """Apply a refreshed token.
 
         If the new token lists different channels than the previous token, close the connection so that the SDK
         reconnects.
         """
-        before, claims = self._requests.claims, asked.detail
+        before, claims = self._requests.claims, pending.detail
         self._requests.claims = claims
         if {*claims.channels, *claims.subs} != {*before.channels, *before.subs}:
             self._close = self._close or codes.INSUFFICIENT
@@ -226,42 +226,42 @@ class CentrifugeProtocol(DialectProtocol):
         left_ms = msgspec.json.decode(message.body)["expires_in_ms"]
         return self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
 
-    def _joined(self, asked: PendingCommand, message: Message) -> None:
+    def _joined(self, pending: PendingCommand, message: Message) -> None:
         """Handle the core's response to a subscribe request."""
-        joining: PendingSubscription = asked.detail
+        joining: PendingSubscription = pending.detail
         subscription = joining.subscription
-        current = self._requests.channels.get(asked.name) is subscription
+        current = self._requests.channels.get(pending.name) is subscription
         failed = codes.error_of(message) if message.kind == kinds.ERROR else None
         document = {} if failed is not None else replies.subscribed(message, joining)
         if joining.command.flag & 2 and document.get("was_recovering") and not document.get("recovered"):
             failed = codes.error(codes.UNRECOVERABLE)
             if current:
-                self._unwanted.append(asked.name)
+                self._to_unsubscribe.append(pending.name)
         if failed is None:
             subscription.live = True
             patterns = self._options.delta
-            if joining.command.delta == FOSSIL and any(names.matches(each, asked.name) for each in patterns):
+            if joining.command.delta == FOSSIL and any(names.matches(each, pending.name) for each in patterns):
                 subscription.delta = document["delta"] = True
         elif current:
-            del self._requests.channels[asked.name]
+            del self._requests.channels[pending.name]
         if joining.server_side:
             self._missing -= 1
             if self.state == OPEN and failed is None:
-                place: Json = {key: document[key] for key in PUSH_FIELDS if key in document}
-                self._write_reply(push(joining.command.channel, "subscribe", place))
+                push_fields: Json = {key: document[key] for key in PUSH_FIELDS if key in document}
+                self._write_reply(push(joining.command.channel, "subscribe", push_fields))
             elif failed is None:
-                self._own[joining.command.channel] = document
+                self._server_subscriptions[joining.command.channel] = document
             if not self._missing:
                 self._open()
         elif failed is not None:
-            self._write_reply({"id": asked.id, "error": failed})
+            self._write_reply({"id": pending.id, "error": failed})
         else:
-            self._reply(asked.id, "subscribe", document)
-            if current and self.state == OPEN and not subscription.delta and subscription.wants is None:
-                self.ready[asked.name] = FRAME  # Events with a history offset still go through ``send``.
+            self._reply(pending.id, "subscribe", document)
+            if current and self.state == OPEN and not subscription.delta and subscription.tag_filter is None:
+                self.ready[pending.name] = FRAME  # Events with a history offset still go through ``send``.
             if subscription.join_leave:
-                me = shown(self._user, self._session, subscription.info)
-                self._write_reply(push(joining.command.channel, "join", {"info": me}))
+                client_info = shown(self._user, self._session, subscription.info)
+                self._write_reply(push(joining.command.channel, "join", {"info": client_info}))
 
     def _open(self) -> None:
         """Send the connect reply, followed by the buffered output."""
@@ -273,7 +273,7 @@ class CentrifugeProtocol(DialectProtocol):
         for name in welcome.subscriptions:
             if not names.is_pattern(name) and name not in self._requests.channels:
                 self._requests.channels[name] = Subscription(live=True)
-                self._own[channel_of(name)] = {}
+                self._server_subscriptions[channel_of(name)] = {}
         heartbeat_s = welcome.heartbeat_ms / 1000
         left_ms = welcome.expires_in_ms
         document = self._client() | replies.lifetime(None if left_ms is None else left_ms / 1000)
@@ -282,12 +282,12 @@ class CentrifugeProtocol(DialectProtocol):
             document["pong"] = True
         if self.address:
             document["session"] = self.address
-        if self._own:
-            document["subs"] = self._own
-        self._own = {}
+        if self._server_subscriptions:
+            document["subs"] = self._server_subscriptions
+        self._server_subscriptions = {}
         self._reply(self._connect_id, "connect", document)
-        held, self._held = self._held, []
-        for data in held:
+        buffered, self._buffered = self._buffered, []
+        for data in buffered:
             self._write(data)
 
     def _client(self) -> Json:
@@ -301,7 +301,7 @@ class CentrifugeProtocol(DialectProtocol):
         state, self.state = self.state, CLOSED
         if state == CHECKING and isinstance(self.refused, Expired):
             document = {"id": self._connect_id, "error": codes.error(codes.TOKEN_EXPIRED)}
-            self.line.write(self.form.write(document))
+            self.line.write(self.serializer.write(document))
 
     def _refresh_failed(self, error: Message) -> None:
         """Close the connection. The SDK reconnects unless the close code says that the token is invalid."""
@@ -332,19 +332,19 @@ class CentrifugeProtocol(DialectProtocol):
         self._pinged_at = now
         self._write_reply(PING)
 
-    def _reply(self, id_: int, what: str, result: Json) -> None:
-        self._write_reply({"id": id_, what: result})
+    def _reply(self, id_: int, reply_key: str, result: Json) -> None:
+        self._write_reply({"id": id_, reply_key: result})
 
     def _write_reply(self, document: Json) -> None:
-        self._write(self.form.write(document))
+        self._write(self.serializer.write(document))
 
     def _write(self, data: bytes, key: str | None = None, flags: int = 0) -> None:
         if self.state == OPEN:
             self.line.write(data, b"", key, flags)
         elif self.state == CHECKING:
-            self._held.append(data)
-            self._held_bytes += len(data)
-            if self._held_bytes > self._options.held_bytes_max:
+            self._buffered.append(data)
+            self._buffered_bytes += len(data)
+            if self._buffered_bytes > self._options.held_bytes_max:
                 self._open()  # The remaining server-side subscriptions will be sent as pushes.
 
 
@@ -353,7 +353,7 @@ class CentrifugeJson(CentrifugeProtocol):
 
     name = "centrifuge.json"
     text = True
-    form = JSON
+    serializer = JSON
     encode = JsonPush
 
 
@@ -361,16 +361,16 @@ class CentrifugeProtobuf(CentrifugeProtocol):
     """Centrifuge with protobuf in binary frames."""
 
     name = "centrifuge.protobuf"
-    form = PROTOBUF
+    serializer = PROTOBUF
     encode = ProtobufPush
 
 
 _RESULTS: Final[dict[type, tuple[str, Callable[[CentrifugeProtocol, PendingCommand, Message], Json]]]] = {
-    c.Publish: ("publish", lambda machine, asked, message: {}),
-    c.Unsubscribe: ("unsubscribe", lambda machine, asked, message: {}),
-    c.Presence: ("presence", lambda machine, asked, message: replies.presence(message)),
-    c.PresenceStats: ("presence_stats", lambda machine, asked, message: replies.presence_stats(message)),
-    c.Rpc: ("rpc", lambda machine, asked, message: {"data": machine.form.data(message)}),
+    c.Publish: ("publish", lambda protocol, pending, message: {}),
+    c.Unsubscribe: ("unsubscribe", lambda protocol, pending, message: {}),
+    c.Presence: ("presence", lambda protocol, pending, message: replies.presence(message)),
+    c.PresenceStats: ("presence_stats", lambda protocol, pending, message: replies.presence_stats(message)),
+    c.Rpc: ("rpc", lambda protocol, pending, message: {"data": protocol.serializer.data(message)}),
     c.Refresh: ("refresh", CentrifugeProtocol._refreshed),
-    c.SubRefresh: ("sub_refresh", lambda machine, asked, message: replies.lifetime(asked.detail)),
+    c.SubRefresh: ("sub_refresh", lambda protocol, pending, message: replies.lifetime(pending.detail)),
 }

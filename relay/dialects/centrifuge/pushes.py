@@ -25,9 +25,9 @@ def member_of(member: Member) -> Json:
     return shown(member.user, member.session, member.info)
 
 
-def publication(message: Message, form: Encoding) -> Json:
+def publication(message: Message, serializer: Encoding) -> Json:
     """Convert a live or historical event to a publication. Raises ``BadBody`` if its body is malformed."""
-    document: Json = {"data": form.data(message)}
+    document: Json = {"data": serializer.data(message)}
     sender = message.sender
     if sender is not None:
         document["info"] = shown(sender.user, sender.session)
@@ -44,15 +44,15 @@ def publication(message: Message, form: Encoding) -> Json:
     return document
 
 
-def push(channel: str, what: str, document: Json) -> Json:
+def push(channel: str, push_key: str, document: Json) -> Json:
     """Wrap a channel notification in a push envelope."""
-    return {"push": {"channel": channel, what: document}}
+    return {"push": {"channel": channel, push_key: document}}
 
 
 class EncodedPush(SharedEncoding):
     """An outgoing message for all clients of one encoding. ``data`` is the push, or empty if there is none."""
 
-    form: ClassVar[Encoding]
+    serializer: ClassVar[Encoding]
     payload = b""
     """The base for the next delta. Set by ``after``."""
 
@@ -62,7 +62,7 @@ class EncodedPush(SharedEncoding):
         if message.kind == kinds.EVENT and not message.get(kinds.OFFSET):
             self.name = message.name
         document = self._pushed()
-        self.data = b"" if document is None else self.form.write(self.wrapped(document))
+        self.data = b"" if document is None else self.serializer.write(self.wrapped(document))
 
     def frame(self, number: int) -> bytes:
         return self.data
@@ -75,15 +75,15 @@ class EncodedPush(SharedEncoding):
         """
         known = self._after.get(id(base))
         if known is None:
-            document = publication(self.message, self.form)
+            document = publication(self.message, self.serializer)
             payload = self.payload = self.payload or bytes(document["data"])
-            changed = payload if base is None else delta(base, payload, self.form.text)
+            changed = payload if base is None else delta(base, payload, self.serializer.text)
             if len(changed) < len(payload):
                 document["delta"] = True
             else:
                 changed = payload
-            document["data"] = self.form.chained(changed)
-            frame = self.form.write(self.wrapped(push(channel_of(self.message.name), "pub", document)))
+            document["data"] = self.serializer.chained(changed)
+            frame = self.serializer.write(self.wrapped(push(channel_of(self.message.name), "pub", document)))
             known = self._after[id(base)] = base, frame  # Holding ``base`` prevents reuse of its id.
         return known[1]
 
@@ -95,27 +95,27 @@ class EncodedPush(SharedEncoding):
         message = self.message
         kind = message.kind
         if kind == kinds.EVENT:
-            return push(channel_of(message.name), "pub", publication(message, self.form))
+            return push(channel_of(message.name), "pub", publication(message, self.serializer))
         if kind in (kinds.JOINED, kinds.LEFT):
-            what = "join" if kind == kinds.JOINED else "leave"
-            return push(channel_of(message.name), what, {"info": member_of(read(message, Member))})
+            push_key = "join" if kind == kinds.JOINED else "leave"
+            return push(channel_of(message.name), push_key, {"info": member_of(read(message, Member))})
         if kind == kinds.UNSUBSCRIBE:
             expired = codes.OF_ERRORS.get(message.get(kinds.ERROR_CODE, 0)) == codes.TOKEN_EXPIRED
             code = codes.SUBSCRIPTION_EXPIRED if expired else codes.BY_THE_SERVER
             reason = codes.text_of(message)
             return push(channel_of(message.name), "unsubscribe", {"code": code, "reason": reason})
         if kind == kinds.PUSH:
-            return {"push": {"message": {"data": self.form.data(message)}}}
+            return {"push": {"message": {"data": self.serializer.data(message)}}}
         return None
 
 
 class JsonPush(EncodedPush):
     """A push encoded as JSON."""
 
-    form = JSON
+    serializer = JSON
 
 
 class ProtobufPush(EncodedPush):
     """A push encoded as protobuf."""
 
-    form = PROTOBUF
+    serializer = PROTOBUF

@@ -98,16 +98,16 @@ def presence_stats(message: Message) -> Json:
     return {"num_clients": members.count, "num_users": len({each.user for each in members.members})}
 
 
-def history(message: Message, asked: PendingCommand) -> Json:
+def history(message: Message, pending: PendingCommand) -> Json:
     """Build the result or error of a history command, once its last part has arrived."""
-    assert isinstance(asked.request, History)
+    assert isinstance(pending.request, History)
     end = read(message, HistoryEnd)
-    since = asked.request.since
+    since = pending.request.since
     if since is not None and since.epoch and since.epoch != end.epoch:
         return {"error": codes.error(codes.UNRECOVERABLE)}
     document: Json = {"epoch": end.epoch}
     if end.last:
         document["offset"] = end.last
-    if asked.found:
-        document["publications"] = asked.found
+    if pending.found:
+        document["publications"] = pending.found
     return {"history": document}

@@ -42,18 +42,18 @@ class CommandHandler:
         write_reply: Writes a reply to the client.
 
     Attributes:
-        asked: Commands that the core has not answered yet, by sequence number.
+        pending: Commands that the core has not answered yet, by sequence number.
         channels: Subscriptions, by relay channel name.
         ready: The channels whose events the core may write directly to the connection (``DialectProtocol.ready``).
         claims: The claims of the connection token.
     """
 
-    def __init__(self, setting: ListenerSettings, form: Encoding, write_reply: Callable[[Json], None]) -> None:
-        self._form = form
+    def __init__(self, setting: ListenerSettings, serializer: Encoding, write_reply: Callable[[Json], None]) -> None:
+        self._serializer = serializer
         self._setting = setting
         self._write_reply = write_reply
         self._seq = count(1)
-        self.asked: dict[int, PendingCommand] = {}
+        self.pending: dict[int, PendingCommand] = {}
         self.channels: dict[str, Subscription] = {}
         self.ready: dict[str, int] = {}
         self.claims: Claims = NOTHING
@@ -99,14 +99,14 @@ class CommandHandler:
             own: The options of a server-side subscription, or None if the client requested it.
             claims: The claims of the subscription token.
         """
-        most = self._setting.listener.centrifuge.filter_nodes_max
-        wants = None if command.tf is None else test_of(command.tf, most)
+        limit = self._setting.listener.centrifuge.filter_nodes_max
+        tag_filter = None if command.tf is None else test_of(command.tf, limit)
         name = name_of(command.channel)
         info = info_of(self.claims.info, claims.info if own is None else own.info)
         subscription = self.channels[name] = Subscription(command.join_leave, info=info)
-        subscription.wants = wants
+        subscription.tag_filter = tag_filter
         joining = PendingSubscription(command, subscription, own is not None, self._ttl_s(claims), own and own.data)
-        return self._member(self._ask(id_, command, name, joining), name, subscription, command.token, command)
+        return self._member(self._add_pending(id_, command, name, joining), name, subscription, command.token, command)
 
     def drop(self, name: str) -> bool:
         """Remove a subscription. Return False if there was none."""
@@ -140,8 +140,8 @@ class CommandHandler:
         claims = claims_of(request.token)
         _check_channel(request.channel, claims)
         subscription.info = info_of(self.claims.info, claims.info)
-        asked = self._ask(id_, request, name, self._ttl_s(claims))
-        return (self._member(asked, name, subscription, request.token),)
+        seq = self._add_pending(id_, request, name, self._ttl_s(claims))
+        return (self._member(seq, name, subscription, request.token),)
 
     def _ttl_s(self, claims: Claims) -> float | None:
         """Return the token's remaining lifetime in seconds, or None if it is unlimited."""
@@ -166,47 +166,47 @@ class CommandHandler:
         if not self.drop(name):
             self._write_reply({"id": id_, "unsubscribe": {}})
             return NONE
-        return (Message(kinds.UNSUBSCRIBE, name, seq=self._ask(id_, request)),)
+        return (Message(kinds.UNSUBSCRIBE, name, seq=self._add_pending(id_, request)),)
 
     def _publish(self, id_: int, request: c.Publish) -> Iterable[Message]:
         data = bytes(request.data)
         if not data:
             return self.refuse(id_, codes.BAD_REQUEST, "a publication needs data")
-        codec = self._form.codec(data)
-        return (Message(kinds.PUBLISH, name_of(request.channel), data, codec, 0, self._ask(id_, request)),)
+        codec = self._serializer.codec(data)
+        return (Message(kinds.PUBLISH, name_of(request.channel), data, codec, 0, self._add_pending(id_, request)),)
 
     def _presence(self, id_: int, request: c.Presence | c.PresenceStats) -> Iterable[Message]:
-        return (Message(kinds.PRESENCE, name_of(request.channel), seq=self._ask(id_, request)),)
+        return (Message(kinds.PRESENCE, name_of(request.channel), seq=self._add_pending(id_, request)),)
 
     def _history(self, id_: int, request: c.History) -> Iterable[Message]:
-        most = self._setting.listener.centrifuge.history_max
-        if not most:
+        limit = self._setting.listener.centrifuge.history_max
+        if not limit:
             return self.refuse(id_, codes.DENIED, "clients may not read the history (centrifuge.history_max)")
         since = request.since or c.Since()
         options = HistoryOptions(
             after=0 if request.reverse else since.offset,
             before=since.offset if request.reverse else 0,
-            limit=most if request.limit < 0 else min(request.limit, most),
+            limit=limit if request.limit < 0 else min(request.limit, limit),
             backwards=request.reverse,
             epoch=since.epoch,
             fresh=True,  # Centrifuge has no way to mark a page as stale.
         )
         name = name_of(request.channel)
-        return (write(kinds.HISTORY, options, self._ask(id_, request, name), name),)
+        return (write(kinds.HISTORY, options, self._add_pending(id_, request, name), name),)
 
     def _rpc(self, id_: int, request: c.Rpc) -> Iterable[Message]:
         data = bytes(request.data)
-        codec = self._form.codec(data)
-        return (Message(kinds.PULL, name_of(request.method), data, codec, 0, self._ask(id_, request)),)
+        codec = self._serializer.codec(data)
+        return (Message(kinds.PULL, name_of(request.method), data, codec, 0, self._add_pending(id_, request)),)
 
     def _refresh(self, id_: int, request: c.Refresh) -> Iterable[Message]:
         detail = claims_of(request.token)
-        return (write(kinds.REFRESH, RefreshOptions(request.token), self._ask(id_, request, "", detail)),)
+        return (write(kinds.REFRESH, RefreshOptions(request.token), self._add_pending(id_, request, "", detail)),)
 
-    def _ask(self, id_: int, request: object, name: str = "", detail: Any = None) -> int:
+    def _add_pending(self, id_: int, request: object, name: str = "", detail: Any = None) -> int:
         """Record a pending command and return the sequence number for its request to the core."""
         seq = next(self._seq)
-        self.asked[seq] = PendingCommand(id_, request, name, detail)
+        self.pending[seq] = PendingCommand(id_, request, name, detail)
         return seq
 
 

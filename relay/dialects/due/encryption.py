@@ -160,8 +160,8 @@ def _load(setting: str, options: DueEncryptor, load_der: Callable[[bytes], Any])
     try:
         return load_der(base64.b64decode(found[1] if found else ""))
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        what = setting.replace("_", " ")
-        raise ConfigError(f"{setting}: expected a {what} in PEM without a password, or {{file: PATH}}") from None
+        label = setting.replace("_", " ")
+        raise ConfigError(f"{setting}: expected a {label} in PEM without a password, or {{file: PATH}}") from None
 
 
 def _size(key: Any) -> int:

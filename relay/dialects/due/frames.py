@@ -27,7 +27,7 @@ VERBATIM: Final = "due.verbatim"
 HEARTBEAT: Final = 0x80
 SIZE_BYTES: Final = 4
 LETTERS: Final = {0: "", 1: "b", 2: "h", 4: "i"}
-FORMS_KNOWN_MAX: Final = 64
+CACHED_LAYOUTS_MAX: Final = 64
 
 
 class FrameLayout:
@@ -76,25 +76,25 @@ class FrameLayout:
                 return None
         return route if route is not None and route in self._routes else None
 
-    def place_of(self, message: Message, route: int | None = None, seq: int = 0) -> tuple[int, int] | None:
+    def route_and_seq_of(self, message: Message, route: int | None = None, seq: int = 0) -> tuple[int, int] | None:
         """Choose the route and seq with which to send ``message``.
 
         Values in the message's metadata take precedence over this method's arguments. If neither gives a route, it is
         derived from the message's name.
         """
         metadata = message.get(kinds.METADATA) or {}
-        wanted, wanted_seq = whole(metadata.get(ROUTE, "")), whole(metadata.get(SEQ, ""))
-        if wanted is not None and wanted in self._routes:
-            route = wanted
+        requested_route, requested_seq = whole(metadata.get(ROUTE, "")), whole(metadata.get(SEQ, ""))
+        if requested_route is not None and requested_route in self._routes:
+            route = requested_route
         elif route is None:
             route = self.route_of(message.name)
-        if wanted_seq is not None and wanted_seq in self._seqs:
-            seq = wanted_seq
+        if requested_seq is not None and requested_seq in self._seqs:
+            seq = requested_seq
         return None if route is None else (route, seq)
 
 
-@lru_cache(FORMS_KNOWN_MAX)
-def form_of(options: Due) -> FrameLayout:
+@lru_cache(CACHED_LAYOUTS_MAX)
+def layout_of(options: Due) -> FrameLayout:
     """Return the frame layout, cached so that a listener's connections share it."""
     return FrameLayout(options)
 

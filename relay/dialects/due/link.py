@@ -115,8 +115,8 @@ class LinkFrameDecoder:
                 return
             size = SIZE.size + SIZE.unpack_from(waiting)[0]
             if size > self._frame_bytes_max:
-                most = self._frame_bytes_max
-                error = FrameTooLarge(f"a frame of {size} bytes; at most {most} are allowed (limits.frame_bytes_max)")
+                limit = self._frame_bytes_max
+                error = FrameTooLarge(f"a frame of {size} bytes; at most {limit} are allowed (limits.frame_bytes_max)")
                 if self._too_large is None:
                     raise error
                 self._too_large(error)

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncoding
-from relay.dialects.due.frames import HEARTBEAT, SIZE_BYTES, VERBATIM, form_of
+from relay.dialects.due.frames import HEARTBEAT, SIZE_BYTES, VERBATIM, layout_of
 from relay.dialects.length_prefixed import NOTHING, ONE_WAY_KINDS, LengthPrefixedProtocol, hello
 from relay.errors import Unsupported
 from relay.wire import kinds
@@ -33,7 +33,7 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
         self._options = setting.listener.due
-        self.form = form_of(self._options)
+        self.layout = layout_of(self._options)
         self.encryptor: Encryptor | None = None
         if self._options.encryptor is not None:
             from relay.dialects.due.encryption import encryptor_of  # only needed with an encryptor
@@ -50,54 +50,57 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
     def size_of(self, data: bytes, at: int) -> int:
         if len(data) < at + SIZE_BYTES:
             return 0
-        size: int = self.form.size.unpack_from(data, at)[0]
+        size: int = self.layout.size.unpack_from(data, at)[0]
         return SIZE_BYTES + size
 
-    def take(self, frame: bytes) -> Iterable[Message]:
+    def handle_frame(self, frame: bytes) -> Iterable[Message]:
         """Translate one frame. A frame that is too short to hold a route and seq is skipped, as due itself does."""
-        form = self.form
+        layout = self.layout
         if len(frame) > SIZE_BYTES and frame[SIZE_BYTES] & HEARTBEAT:
             if self._options.heartbeat == "resp":
-                self._beat()
+                self._send_heartbeat()
             return NOTHING
-        if len(frame) < form.head.size:
+        if len(frame) < layout.head.size:
             if len(frame) > SIZE_BYTES:
                 self.setting.warn("due short", "due: a frame is too short for due.route_bytes and due.seq_bytes")
             return NOTHING
-        head = form.head.unpack_from(frame)
-        kind, name = form.meaning(head[2])
+        head = layout.head.unpack_from(frame)
+        kind, name = layout.meaning(head[2])
         fields = None
-        if head[2] in form.stateful:
+        if head[2] in layout.stateful:
             if self.identity is None or not self.identity.user:
                 self.setting.warn("due unbound", f"due: {name} is stateful, and the session is not bound to a user")
                 return NOTHING
             fields = {kinds.ORDERING_KEY: self.identity.user}
-        body = frame[form.head.size :]
+        body = frame[layout.head.size :]
         if self.encryptor is not None:
             body = self.encryptor.decrypt(body)
-        seq = self.ask((head[2], head[3] if form.has_seq else 0)) if kind == kinds.PULL else 0
-        return (Message(kind, name, body, form.codec, 0, seq, fields),)
+        seq = self.add_pending((head[2], head[3] if layout.has_seq else 0)) if kind == kinds.PULL else 0
+        return (Message(kind, name, body, layout.codec, 0, seq, fields),)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
-        message, form = shared.message, self.form
+        message, layout = shared.message, self.layout
         if message.kind == kinds.REPLY:
-            place = self.answered(message)
-            if place is not None and message.fields is not None:
-                place = form.place_of(message, *place)
-            if place is not None:
+            route_and_seq = self.answered(message)
+            if route_and_seq is not None and message.fields is not None:
+                route_and_seq = layout.route_and_seq_of(message, *route_and_seq)
+            if route_and_seq is not None:
                 body = message.body if self.encryptor is None else self._encrypted(self.encryptor, message)
-                self.line.write(form.head_of(place[0], place[1], len(body)), body)
+                self.line.write(layout.head_of(route_and_seq[0], route_and_seq[1], len(body)), body)
         elif message.kind in ONE_WAY_KINDS:
-            place = form.place_of(message)
-            if place is None:
+            route_and_seq = layout.route_and_seq_of(message)
+            if route_and_seq is None:
                 text = f"due: {message.name!r} has no route; name it in due.routes, or give the metadata due.route"
                 self.setting.warn("due route", text)
             else:
                 body = message.body if self.encryptor is None else self._encrypted(self.encryptor, message)
-                self.line.write(form.head_of(*place, len(body)), body, key, flags)
+                self.line.write(layout.head_of(*route_and_seq, len(body)), body, key, flags)
         elif message.kind == kinds.ERROR:
-            place = self.answered(message)
-            self.log_error(message, f"{message.name if place is None else form.meaning(place[0])[1]} is not answered")
+            route_and_seq = self.answered(message)
+            self.log_error(
+                message,
+                f"{message.name if route_and_seq is None else layout.meaning(route_and_seq[0])[1]} is not answered",
+            )
         elif message.kind == kinds.PULL:
             self.refuse(message, Unsupported("due clients cannot answer calls"))
 
@@ -107,8 +110,8 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         return encryptor.for_client(message, self.setting.random_bytes)
 
     def _tick(self) -> None:
-        self._beat()
-        self.turns.after(self._options.heartbeat_s, self._tick)
+        self._send_heartbeat()
+        self.scheduler.after(self._options.heartbeat_s, self._tick)
 
-    def _beat(self) -> None:
-        self.line.write(self.form.heartbeat(self.setting.wall() if self._options.heartbeat_time else None))
+    def _send_heartbeat(self) -> None:
+        self.line.write(self.layout.heartbeat(self.setting.wall() if self._options.heartbeat_time else None))

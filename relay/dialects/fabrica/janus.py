@@ -55,7 +55,7 @@ class JanusProtocol(PackProtocol):
         self._cipher: AESGCM | None = None
         self._index = FIRST_INDEX
 
-    def take(self, frame: bytes) -> Iterable[Message]:
+    def handle_frame(self, frame: bytes) -> Iterable[Message]:
         pack = frame[LENGTH_BYTES:]
         if not self._answer:
             return (self._handshake(packets.from_protobuf(pack, self.unpacked_max(pack))),)
@@ -85,8 +85,8 @@ class JanusProtocol(PackProtocol):
         else:
             super().send(shared, key, flags)
 
-    def pack_of(self, message: Message, asked: Packet | None) -> bytes:
-        packet = self.packet_of(message, asked)
+    def pack_of(self, message: Message, request: Packet | None) -> bytes:
+        packet = self.packet_of(message, request)
         return b"" if packet is None else self._sealed(packet)
 
     def _handshake(self, packet: Packet) -> Message:
@@ -117,18 +117,18 @@ class JanusProtocol(PackProtocol):
         public = own.public_key().public_bytes_raw()
         return public, keys.server.sign(public)
 
-    def _failed(self, error: Message, asked: Packet) -> None:
+    def _failed(self, error: Message, request: Packet) -> None:
         """Report a failed call to the client.
 
         Heartbeats are forwarded as calls too. If the application has no handler for them, answer the heartbeat here
         instead of reporting an error.
         """
-        if (asked.mod, asked.seq) == (SYSTEM, HEARTBEAT) and error.get(kinds.ERROR_CODE) == errors.NoProvider.code:
-            asked.data = flat((1, int(self.setting.wall())), (2, SUCCEEDED))
-            self.write(self._sealed(asked))
+        if (request.mod, request.seq) == (SYSTEM, HEARTBEAT) and error.get(kinds.ERROR_CODE) == errors.NoProvider.code:
+            request.data = flat((1, int(self.setting.wall())), (2, SUCCEEDED))
+            self.write(self._sealed(request))
         else:
-            self.log_error(error, f"{packets.name_of(self.name, asked.mod, asked.seq)} has failed")
-            self.write(self._sealed(Packet(SYSTEM, UNEXPECTED_ERROR, asked.obj, asked.index)))
+            self.log_error(error, f"{packets.name_of(self.name, request.mod, request.seq)} has failed")
+            self.write(self._sealed(Packet(SYSTEM, UNEXPECTED_ERROR, request.obj, request.index)))
 
     def _sealed(self, packet: Packet) -> bytes:
         pack = packets.to_protobuf(packet)

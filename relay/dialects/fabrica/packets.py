@@ -95,24 +95,24 @@ def name_of(prefix: str, mod: int, seq: int) -> str:
     return f"{prefix}.{mod}.{seq}"
 
 
-def place_of(prefix: str, name: str) -> tuple[int, int] | None:
+def mod_and_seq_of(prefix: str, name: str) -> tuple[int, int] | None:
     """Parse a procedure name into ``mod`` and ``seq``. Return None if it has a different format."""
     first, *numbers = name.split(".")
     mod, seq = map(whole, numbers) if first == prefix and len(numbers) == 2 else (None, None)
     return None if mod is None or seq is None or mod not in SIGNED or seq not in SIGNED else (mod, seq)
 
 
-def packet_of(prefix: str, message: Message, asked: Packet | None) -> Packet | None:
+def packet_of(prefix: str, message: Message, request: Packet | None) -> Packet | None:
     """Convert ``message`` to a packet. Return None if its ``mod`` cannot be determined.
 
     Args:
-        asked: The request that the message answers, if any.
+        request: The request that the message answers, if any.
     """
     numbers = {}
-    if asked is not None:
-        numbers = {"mod": asked.mod, "seq": asked.seq, "obj": asked.obj, "index": asked.index}
-    elif (place := place_of(prefix, message.name)) is not None:
-        numbers = dict(zip(IN_NAME, place, strict=True))
+    if request is not None:
+        numbers = {"mod": request.mod, "seq": request.seq, "obj": request.obj, "index": request.index}
+    elif (mod_and_seq := mod_and_seq_of(prefix, message.name)) is not None:
+        numbers = dict(zip(IN_NAME, mod_and_seq, strict=True))
     for key, text in (message.get(kinds.METADATA) or {}).items():
         if key in NUMBERS and (value := whole(text)) is not None and value in SIGNED:
             numbers[key] = value

@@ -61,19 +61,19 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
         if message.kind in ONE_WAY_KINDS:
             self.write(self.pack_of(message, None), key, flags)
         elif message.kind == kinds.REPLY:
-            asked = self.answered(message)
-            if asked is not None:
-                self.write(self.pack_of(message, asked))
+            request = self.answered(message)
+            if request is not None:
+                self.write(self.pack_of(message, request))
         elif message.kind == kinds.PULL:
             self.refuse(message, Unsupported(f"{self.name} clients cannot answer calls"))
 
-    def pack_of(self, message: Message, asked: Packet | None) -> bytes:
-        """Encode ``message``, or return b"" to send nothing. ``asked`` is the request that it answers, if any."""
+    def pack_of(self, message: Message, request: Packet | None) -> bytes:
+        """Encode ``message``, or return b"" to send nothing. ``request`` is the request that it answers, if any."""
         raise NotImplementedError
 
-    def packet_of(self, message: Message, asked: Packet | None) -> Packet | None:
+    def packet_of(self, message: Message, request: Packet | None) -> Packet | None:
         """Convert ``message`` to a packet, or log a warning and return None if that is not possible."""
-        found = packets.packet_of(self.name, message, asked)
+        found = packets.packet_of(self.name, message, request)
         if found is None:
             reason = f"{message.name!r} is not a packet name; use {self.name}.MOD.SEQ, or the metadata mod and seq"
             self.setting.warn(f"{self.name} name", f"{self.name}: {reason}")
@@ -88,7 +88,9 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
         type_ = next((each.type for each in self.options.modules if each.mod == packet.mod), PLAYER)
         fields: Fields = {kinds.ORDERING_KEY: f"{type_}:{packet.obj}", kinds.METADATA: packet.metadata()}
         name = packets.name_of(self.name, packet.mod, packet.seq)
-        return Message(kinds.PULL, name, body, kinds.CODEC_NUMBERS[self.options.codec], 0, self.ask(packet), fields)
+        return Message(
+            kinds.PULL, name, body, kinds.CODEC_NUMBERS[self.options.codec], 0, self.add_pending(packet), fields
+        )
 
     def write(self, pack: bytes, key: str | None = None, flags: int = 0) -> None:
         """Send a pack to the client.
@@ -117,13 +119,13 @@ class FabricaProtocol(PackProtocol):
         super().opened(turns)
         return (hello(Login(client=self.name, silence_s=self.options.idle_timeout_s)),)
 
-    def take(self, frame: bytes) -> Iterable[Message]:
+    def handle_frame(self, frame: bytes) -> Iterable[Message]:
         if self._seq and not self._admitted:
             raise RemoteProtocolError("a pack arrived before the first one was answered")
         if not self._raw:
             return (self.call(packets.from_json(frame[LENGTH_BYTES:])),)
         name, codec = PACK if self._admitted else AUTH, kinds.CODEC_NUMBERS[self.options.codec]
-        return (Message(kinds.PULL, name, frame[LENGTH_BYTES:], codec, 0, self.ask(RAW)),)
+        return (Message(kinds.PULL, name, frame[LENGTH_BYTES:], codec, 0, self.add_pending(RAW)),)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         """Write a message to the client. Pushes and events are dropped until the client's login has been answered."""
@@ -132,17 +134,17 @@ class FabricaProtocol(PackProtocol):
             self.answered(message)
             self.log_error(message, "a pack is not answered" if self._admitted else "a login is refused")
             if not self._admitted:
-                self.turns.tell(write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text="as its login was refused")))
+                self.scheduler.tell(write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text="as its login was refused")))
             return
-        self._admitted = self._admitted or (message.kind == kinds.REPLY and message.seq in self.asked)
+        self._admitted = self._admitted or (message.kind == kinds.REPLY and message.seq in self.pending)
         if self._admitted or message.kind == kinds.PULL:
             super().send(shared, key, flags)
         elif message.kind in (kinds.EVENT, kinds.PUSH):
             error = Unauthenticated("a message was dropped, because the client's login has not been answered")
             self.line.rejected(error, message.kind, message.name)
 
-    def pack_of(self, message: Message, asked: Packet | None) -> bytes:
+    def pack_of(self, message: Message, request: Packet | None) -> bytes:
         if self._raw:
             return message.body
-        packet = self.packet_of(message, asked)
+        packet = self.packet_of(message, request)
         return b"" if packet is None else msgspec.json.encode(packet)

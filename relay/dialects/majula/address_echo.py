@@ -7,11 +7,11 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-QUESTION_BYTES_MAX: Final = 1024
+REQUEST_BYTES_MAX: Final = 1024
 """The maximum request size, which matches Majula's server."""
 
 
-class _Question(msgspec.Struct, forbid_unknown_fields=True):
+class _AddressRequest(msgspec.Struct, forbid_unknown_fields=True):
     """An address request.
 
     Unknown fields are forbidden so that a response is never a valid request. Otherwise, a spoofed source address could
@@ -22,20 +22,20 @@ class _Question(msgspec.Struct, forbid_unknown_fields=True):
     port: Annotated[int, Meta(ge=0, le=65_535)] = 0
 
 
-def reflected(question: bytes, host: str, port: int, bytes_max: int | None) -> bytes | None:
+def reflected(datagram: bytes, host: str, port: int, bytes_max: int | None) -> bytes | None:
     """Build the response to a datagram from ``host`` and ``port``, or return None if it is not a valid request.
 
     If the response is larger than ``bytes_max``, keys are dropped from its end until it fits.
     """
-    if len(question) > QUESTION_BYTES_MAX:
+    if len(datagram) > REQUEST_BYTES_MAX:
         return None
     try:
-        asked = msgspec.json.decode(question, type=_Question)
+        request = msgspec.json.decode(datagram, type=_AddressRequest)
     except (msgspec.DecodeError, UnicodeError):
         return None
     content = {
         "success": True, "public_addr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}", "public_port": port,
-        "public_ip": host, "node_id": asked.node_id, "local_port": asked.port, "error_message": "",
+        "public_ip": host, "node_id": request.node_id, "local_port": request.port, "error_message": "",
     }  # fmt: skip
     while "public_addr" in content:
         answer = msgspec.json.encode(content)

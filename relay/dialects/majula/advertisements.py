@@ -39,10 +39,10 @@ class RaftGroups(msgspec.Struct):
 
 
 class Advertisements:
-    """Tracks what the node ``me`` has announced, and decides which announcements are due."""
+    """Tracks what the node ``node_id`` has announced, and decides which announcements are due."""
 
-    def __init__(self, me: str) -> None:
-        self._me = me
+    def __init__(self, node_id: str) -> None:
+        self._node_id = node_id
         self._topics: set[str] = set()
         self._functions: dict[str, str] = {}
         self._wait = 0
@@ -57,9 +57,9 @@ class Advertisements:
         yield from (Frame(frames.TOPIC_EXIT, each) for each in sorted(before - self._topics))
         yield from (Frame(frames.TOPIC_INIT, each) for each in sorted(self._topics - before))
         if topics:
-            yield frames.carrying(frames.TOPICS, Topics(self._me, sorted(topics)))
+            yield frames.json_frame(frames.TOPICS, Topics(self._node_id, sorted(topics)))
         functions = {function: provider for provider, function in sorted(services, reverse=True)}
         self._wait -= 1
         if self._wait <= 0 or functions != self._functions:
             self._wait, self._functions = SERVICES_EVERY, functions
-            yield frames.carrying(frames.SERVICES, Services(self._me, functions))
+            yield frames.json_frame(frames.SERVICES, Services(self._node_id, functions))

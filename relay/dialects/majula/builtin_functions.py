@@ -67,21 +67,21 @@ def listed(params: bytes, services: Iterable[tuple[str, str]]) -> bytes:
 
     Raises ``BadBody`` for invalid parameters.
     """
-    wanted = parameters(params, _Provider).rpc_provider
-    found = {function for provider, function in services if provider == wanted}
-    if wanted == INIT:
+    provider_id = parameters(params, _Provider).rpc_provider
+    found = {function for provider, function in services if provider == provider_id}
+    if provider_id == INIT:
         found |= {*OWN, ALL_FUNCTIONS}
     return _json([{"name": each, "note": ""} for each in sorted(found)])
 
 
 def _add(params: bytes, node: str, world: BuiltinContext) -> bytes:
-    given = parameters(params, _Sum)
-    return _json({"sum": given.a + given.b})
+    arguments = parameters(params, _Sum)
+    return _json({"sum": arguments.a + arguments.b})
 
 
 def _randint(params: bytes, node: str, world: BuiltinContext) -> bytes:
-    given = parameters(params, _Range)
-    low, high = sorted((given.min, given.max))
+    arguments = parameters(params, _Range)
+    low, high = sorted((arguments.min, arguments.max))
     return _json({"value": low + int.from_bytes(world.random_bytes(16)) % (high - low + 1)})
 
 

@@ -84,12 +84,12 @@ class MajulaClientProtocol(DialectProtocol):
         self._node = node
         self._client = client
         self.identity, self._token = admit(client)
-        self._turns: DialectScheduler
+        self._scheduler: DialectScheduler
         self._seq = 0
         self._calls: dict[int, _Call] = {}
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        self._turns = turns
+        self._scheduler = turns
         return (hello(Login(user=self._client, device=DEVICE, token=self._token, client=DEVICE)),)
 
     def receive(self, data: bytes) -> Iterable[Message]:
@@ -102,7 +102,7 @@ class MajulaClientProtocol(DialectProtocol):
             self._done(Package(""), unreadable)
             return NOTHING
         try:
-            return self._take(package, package.args or {})
+            return self._handle_package(package, package.args or {})
         except errors.RelayError as error:
             self.line.rejected(error, 0, package.topic)
             self._done(package, error)
@@ -118,13 +118,13 @@ class MajulaClientProtocol(DialectProtocol):
         elif message.kind in ANSWERS:
             self._answered(message)
         elif message.kind == kinds.PULL:
-            self._asked(message)
+            self._forward_call(message)
         elif message.kind == kinds.PING:
             self.line.ping()
 
     # --- from the client --------------------------------------------------------------------------------------------
 
-    def _take(self, package: Package, args: Args) -> Iterable[Message]:
+    def _handle_package(self, package: Package, args: Args) -> Iterable[Message]:
         match package.method:
             case "SUBSCRIBE" | "UNSUBSCRIBE" | "PUBLISH" if not package.topic:
                 raise errors.BadBody("missing topic")
@@ -181,33 +181,35 @@ class MajulaClientProtocol(DialectProtocol):
             self._result(call, errors.Refused(error_text(answer)))
 
     def _result(self, call: _Call, result: object) -> None:
-        here = self._node.config.node
-        why = str(result) if isinstance(result, errors.RelayError) else packages.error_in(result, here, call.node)
-        if why is not None:
+        node_id = self._node.config.node
+        reason = str(result) if isinstance(result, errors.RelayError) else packages.error_in(result, node_id, call.node)
+        if reason is not None:
             result = {"error": packages.failure(call.node, call.provider)}
-        asked = call.package
-        content = Package("RPC_RESULT", fun=asked.fun, invokeid=asked.invokeid, result=result, detail=why or "")
+        request = call.package
+        content = Package("RPC_RESULT", fun=request.fun, invokeid=request.invokeid, result=result, detail=reason or "")
         self.line.write(encoded(content))
 
-    def _performed(self, asked: Package, result: object) -> None:
+    def _performed(self, request: Package, result: object) -> None:
         """Report the outcome of a node-level method. Log a failure that Majula's SDK would ignore."""
-        if isinstance(result, errors.RelayError) and asked.method not in RESPONSES:
-            self.setting.warn(f"majula {asked.method}", f"majula: {asked.method} of {self._client!r} failed: {result}")
-        self._done(asked, result)
+        if isinstance(result, errors.RelayError) and request.method not in RESPONSES:
+            self.setting.warn(
+                f"majula {request.method}", f"majula: {request.method} of {self._client!r} failed: {result}"
+            )
+        self._done(request, result)
 
-    def _done(self, asked: Package, result: object) -> None:
-        method = "RPC_RESULT" if asked.method == "RPC" else RESPONSES.get(asked.method)
+    def _done(self, request: Package, result: object) -> None:
+        method = "RPC_RESULT" if request.method == "RPC" else RESPONSES.get(request.method)
         if isinstance(result, errors.RelayError):
             method, result = method or "ERROR", {"error": str(result)}
         if method is not None:
-            self.line.write(encoded(Package(method, asked.topic, asked.fun, None, asked.invokeid, result)))
+            self.line.write(encoded(Package(method, request.topic, request.fun, None, request.invokeid, result)))
 
-    def _asked(self, pull: Message) -> None:
+    def _forward_call(self, pull: Message) -> None:
         args = packages.object_in(pull.body or b"{}")
         if args is None:
             fields: Fields = {kinds.ERROR_CODE: errors.BadBody.code, kinds.OUTCOME: "not_done"}
             error_message = b"a Majula client requires a JSON object as arguments"
-            self._turns.tell(Message(kinds.ERROR, "", error_message, kinds.TEXT, 0, pull.seq, fields))
+            self._scheduler.tell(Message(kinds.ERROR, "", error_message, kinds.TEXT, 0, pull.seq, fields))
             return
         provider, function = names.service_of(pull.name) or ("", "")
         function = function if provider == self._client else to_text(pull.name)

@@ -110,7 +110,7 @@ def inside(frame: Frame, type_: type[T]) -> T:
         raise BadBody(f"Data of a message of type {frame.type}: {error}") from None
 
 
-def carrying(type_: int, value: object, entity: str = "", invoke_id: int = 0) -> Frame:
+def json_frame(type_: int, value: object, entity: str = "", invoke_id: int = 0) -> Frame:
     """Build a message whose ``Data`` is ``value`` encoded as JSON."""
     return Frame(type_, msgspec.json.encode(value).decode(), entity=entity, invoke_id=invoke_id)
 

@@ -116,7 +116,7 @@ class Replica:
         if message.term > self._term:
             # A leader only appends, so entries can conflict only with those of another term's leader.
             self._term = message.term
-            self._take(len(self._uncommitted))
+            self._pop_uncommitted(len(self._uncommitted))
         self.leader = sender
         entries, last = message.entries or [], self._applied + len(self._uncommitted)
         if message.prev_log_index <= last:
@@ -140,7 +140,7 @@ class Replica:
         return response if entries else None
 
     def _apply(self, index: int) -> None:
-        for op, key, value in self._take(max(index - self._applied, 0)):
+        for op, key, value in self._pop_uncommitted(max(index - self._applied, 0)):
             self._applied += 1
             if op in (PUT, DELETE) and key in self.values:
                 self._bytes -= _size(key, self.values.pop(key))
@@ -148,11 +148,11 @@ class Replica:
                 self.values[key] = value
                 self._bytes += _size(key, value)
 
-    def _take(self, count: int) -> list[tuple[int, str, bytes]]:
-        taken = self._uncommitted[:count]
+    def _pop_uncommitted(self, count: int) -> list[tuple[int, str, bytes]]:
+        entries = self._uncommitted[:count]
         del self._uncommitted[:count]
-        self._bytes -= sum(_size(key, value) for _, key, value in taken)
-        return taken
+        self._bytes -= sum(_size(key, value) for _, key, value in entries)
+        return entries
 
 
 def _size(key: str, value: bytes) -> int:

@@ -44,7 +44,7 @@ class LinkHost(Protocol):
     options: Majula
     identity: Any
 
-    def greeting(self) -> Frame:
+    def registration(self) -> Frame:
         """Build a fresh registration for this node."""
 
     def check(self, link: MajulaLinkProtocol, register: Frame) -> None:
@@ -71,7 +71,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
 
     Attributes:
         peer: The neighbour's ID, once it has registered.
-        heard: Whether the neighbour has accepted our registration.
+        registered: Whether the neighbour has accepted our registration.
     """
 
     name = MAJULA
@@ -85,7 +85,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
         self._fragments = bytearray()
         self._skipping = False
         self._admitted = False
-        self.heard = False
+        self.registered = False
 
     @property
     def backlog_bytes(self) -> int:
@@ -103,7 +103,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
         if self._network is not None:
             self.identity = self._network.identity
             if self._dialled:
-                self.write(self._network.greeting())
+                self.write(self._network.registration())
         return super().opened(turns)
 
     def size_of(self, data: bytes, at: int) -> int:
@@ -120,7 +120,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
             self._dropped(error)
         return HEAD_BYTES + size
 
-    def take(self, fragment: bytes) -> Iterable[Message]:
+    def handle_frame(self, fragment: bytes) -> Iterable[Message]:
         network = self._network
         if network is None:
             raise RemoteProtocolError(NO_TOKEN)
@@ -132,7 +132,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
             return NOTHING
         data, self._fragments = bytes(self._fragments), bytearray()
         if self._admitted:
-            self.heard = True
+            self.registered = True
             try:
                 frame = frames.read(data)
             except RemoteProtocolError as error:
@@ -144,7 +144,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
             network.check(self, frame)
             self.peer = frame.source
             if not self._dialled:
-                self.write(network.greeting())
+                self.write(network.registration())
             return (hello(Login(client=f"majula link {self.peer}", silence_s=network.options.idle_timeout_s)),)
         return NOTHING
 

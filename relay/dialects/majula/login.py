@@ -22,11 +22,11 @@ If the identity is None, the core authenticates the client with the token.
 """
 
 
-def check_id(text: str, what: str) -> None:
+def check_id(text: str, description: str) -> None:
     """Raise ``BadName`` unless ``text`` is a valid client or node ID."""
     try:
         check_name(text, ID_BYTES_MAX)
     except BadName as error:
-        raise BadName(f"{what}: {error}") from None
+        raise BadName(f"{description}: {error}") from None
     if text.startswith(NODE_PREFIX):
-        raise BadName(f"{what}: ids that begin with {NODE_PREFIX} are those of linked nodes")
+        raise BadName(f"{description}: ids that begin with {NODE_PREFIX} are those of linked nodes")

@@ -34,22 +34,22 @@ A Majula node adds the link to its own routing table only when it gets that resp
 class DuplicateFilter:
     """Detects repeated keys within a time window.
 
-    A key is remembered for at least ``keep_s`` seconds, and at most twice as long. If there are more than ``count_max``
-    keys, the older half is evicted early.
+    A key is remembered for at least ``retention_s`` seconds, and at most twice as long. If there are more than
+    ``count_max`` keys, the older half is evicted early.
     """
 
-    def __init__(self, keep_s: float, count_max: int) -> None:
-        self._keep_s = keep_s
+    def __init__(self, retention_s: float, count_max: int) -> None:
+        self._retention_s = retention_s
         self._half = max(1, count_max // 2)
         self._since_s = 0.0
         self._new: set[int] = set()
         self._old: set[int] = set()
 
-    def again(self, key: object, now_s: float) -> bool:
+    def is_duplicate(self, key: object, now_s: float) -> bool:
         """Record ``key`` and return whether it was seen before."""
         age_s = now_s - self._since_s
-        if age_s >= self._keep_s or len(self._new) >= self._half:
-            self._old = self._new if age_s < 2 * self._keep_s else set()
+        if age_s >= self._retention_s or len(self._new) >= self._half:
+            self._old = self._new if age_s < 2 * self._retention_s else set()
             self._new, self._since_s = set(), now_s
         mark = hash(key)
         if mark in self._new or mark in self._old:
@@ -101,7 +101,7 @@ class Neighbours:
             )
         if len(self._meters) >= options.links_max:
             raise RemoteProtocolError(f"the limit of {options.links_max} links is reached (majula.links_max)")
-        if self._registers.again(register.data, now_s):
+        if self._registers.is_duplicate(register.data, now_s):
             raise RemoteProtocolError("this register was used before; each needs a new nonce")
 
     def add(self, link: MajulaLinkProtocol) -> None:
@@ -119,11 +119,11 @@ class Neighbours:
         frame.last_sender, frame.route = self._options.node, link.peer if frame.to else ""
         link.write(frame)
 
-    def flood(self, frame: Frame, came_by: str) -> None:
+    def flood(self, frame: Frame, last_hop: str) -> None:
         """Send ``frame`` to all neighbours, except the node that created it and the neighbour that delivered it."""
         frame.ttl = 1
         for node, link in list(self.newest.items()):
-            if node not in (came_by, frame.source):
+            if node not in (last_hop, frame.source):
                 self.write(link, frame)
 
     def costs(self) -> dict[str, int]:

@@ -70,18 +70,18 @@ class Network:
         invoke_ids: Generates the IDs of this node's calls.
     """
 
-    def __init__(self, options: Majula, home: NetworkHost, identity: Any) -> None:
+    def __init__(self, options: Majula, host: NetworkHost, identity: Any) -> None:
         self.options = options
-        self.home = home
+        self.host = host
         self.identity = identity
         self.members: dict[str, RemoteNodeProtocol] = {}
         self.replicas: dict[str, Replica] = {}
         self.neighbours = Neighbours(options)
         self.routes = Routes(options.node, options.idle_timeout_s, options.links_max)
         self.seen = DuplicateFilter(COPIES_S, options.seen_max)
-        self.streams = Streams(self, home.setting.random_bytes)
+        self.streams = Streams(self, host.setting.random_bytes)
         # Other nodes remember our numbers across a restart. Starting from the current time avoids reusing them.
-        start = int(home.setting.wall() * 1e6)
+        start = int(host.setting.wall() * 1e6)
         self.invoke_ids = count(start)
         self._numbers = count(start)
         self._versions = count(start // 1000)
@@ -93,10 +93,10 @@ class Network:
         Until a route is known, the message goes to the neighbour that delivered the last message from ``node``.
         """
         member = self.members.get(node)
-        link = self.neighbours.newest.get(self.routes.hops.get(node) or (member.came_by if member else ""))
+        link = self.neighbours.newest.get(self.routes.hops.get(node) or (member.last_hop if member else ""))
         if link is not None:
             frame.to, frame.ttl = node, frames.TTL
-            self.neighbours.write(link, self._own(frame))
+            self.neighbours.write(link, self._stamp(frame))
         return link is not None
 
     def has_room(self, node: str) -> bool:
@@ -111,29 +111,29 @@ class Network:
         """
         self.members = {node: each for node, each in self.members.items() if not each.ended}
         self._find()
-        self._meet()
+        self._open_sessions()
         self.streams.tick()
         if self.neighbours.newest:
-            self._beat(list(self.neighbours))
+            self._send_heartbeats(list(self.neighbours))
             self._announce()
 
     # --- for links --------------------------------------------------------------------------------------------------
 
-    def greeting(self) -> Frame:
+    def registration(self) -> Frame:
         """Build a fresh registration for this node."""
-        setting = self.home.setting
+        setting = self.host.setting
         nonce = int.from_bytes(setting.random_bytes(8)) >> 1
         return frames.register(self.options.node, str(self.options.token), int(setting.wall()), nonce)
 
     def check(self, link: MajulaLinkProtocol, register: Frame) -> None:
         """Validate a peer's registration. Raises ``RemoteProtocolError`` to reject the link."""
-        self.neighbours.check(link, register, self.home.setting.wall(), self.home.now())
+        self.neighbours.check(link, register, self.host.setting.wall(), self.host.now())
 
     def joined(self, link: MajulaLinkProtocol) -> None:
         """Add an admitted link, and send a heartbeat and announcements."""
         self.neighbours.add(link)
         self._find()
-        self._beat([link])
+        self._send_heartbeats([link])
         self._offers.repeat()
         self._announce()
 
@@ -144,13 +144,13 @@ class Network:
 
     def receive(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         """Handle a message from an admitted link. ``LastSender`` is ignored: the link identifies the sender."""
-        now_s = self.home.now()
+        now_s = self.host.now()
         try:
             if frame.type in DIRECT:
                 self._direct(link, frame)
             elif not frames.is_node(frame.source):
                 raise BadBody("From is empty, or has control characters")
-            elif frame.source == self.options.node or self.seen.again(_key(frame), now_s):
+            elif frame.source == self.options.node or self.seen.is_duplicate(_key(frame), now_s):
                 return
             elif frame.type in frames.FLOODED:
                 self.neighbours.flood(frame, link.peer)
@@ -160,7 +160,7 @@ class Network:
             elif frame.route == self.options.node:
                 self._forward(frame)
         except BadBody as error:
-            self.home.setting.warn("majula unreadable", f"majula: a message from {link.peer!r} is dropped: {error}")
+            self.host.setting.warn("majula unreadable", f"majula: a message from {link.peer!r} is dropped: {error}")
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
@@ -168,20 +168,20 @@ class Network:
         if frame.type == frames.COST_REQUEST:
             # The neighbour adds this link to its routing table when it gets the response, so assume that it soon will.
             # If relay waited for a heartbeat that lists the link, two relays would wait for each other forever.
-            self.neighbours.confirm(link, self.home.now() + SETTLE_S)
-            self.neighbours.write(link, self._own(Frame(frames.COST_ACK, frame.data, to=link.peer, ttl=1)))
+            self.neighbours.confirm(link, self.host.now() + SETTLE_S)
+            self.neighbours.write(link, self._stamp(Frame(frames.COST_ACK, frame.data, to=link.peer, ttl=1)))
         elif frame.type == frames.COST_ACK:
-            self.neighbours.measure(link, frame.data, self.home.now())
-            self._meet()
+            self.neighbours.measure(link, frame.data, self.host.now())
+            self._open_sessions()
         elif frame.type == frames.HEARTBEAT:
             before, links = self.routes.hops, frames.inside(frame, LinkSet)
             if self.options.node in (links.get(link.peer) or ()):
-                self.neighbours.confirm(link, self.home.now())
-            if not self.routes.hear(link.peer, links, self.home.now()):
+                self.neighbours.confirm(link, self.host.now())
+            if not self.routes.merge(link.peer, links, self.host.now()):
                 limit = self.options.links_max
-                self.home.setting.warn("majula links", f"majula: links beyond {limit} are ignored (majula.links_max)")
+                self.host.setting.warn("majula links", f"majula: links beyond {limit} are ignored (majula.links_max)")
             self._find()
-            self._meet()
+            self._open_sessions()
             if not self.routes.hops.keys() <= before.keys():
                 self._offers.repeat()
 
@@ -191,7 +191,7 @@ class Network:
         If the message has several recipients (a *bundle*), also forward it to the other recipients. Recipients that are
         reached through the same neighbour share one copy.
         """
-        me = self.options.node
+        node_id = self.options.node
         by_hop: dict[str, list[str]] = {}
         for node in dict.fromkeys(frame.bundle_to or ()):
             if node in self.routes.hops:
@@ -200,7 +200,7 @@ class Network:
             single = replace(frame, bundle_to=None, to=nodes[0], ttl=frames.TTL)
             onward = single if len(nodes) == 1 else replace(frame, bundle_to=nodes, to=hop, ttl=1)
             self.neighbours.write(self.neighbours.newest[hop], onward)
-        if not frame.bundle_to or me in frame.bundle_to:
+        if not frame.bundle_to or node_id in frame.bundle_to:
             self._deliver(link, frame)
 
     def _forward(self, frame: Frame) -> None:
@@ -218,28 +218,28 @@ class Network:
     def _deliver(self, link: MajulaLinkProtocol, frame: Frame) -> None:
         member = self._member(frame.source)
         if member is not None and not member.ended:
-            member.came_by, member.heard_s = link.peer, self.home.now()
+            member.last_hop, member.last_seen_s = link.peer, self.host.now()
             if frame.type == frames.RAFT:
                 self._learn(frame)
             elif not self.streams.receive(frame):
-                member.hear(frame)
+                member.frame_received(frame)
 
     def _learn(self, frame: Frame) -> None:
         message = frames.inside(frame, RaftMessage)
         replica = self.replicas.get(message.group)
         response = None if replica is None else replica.receive(frame.source, message)
         if response is not None:
-            self.send(frame.source, frames.carrying(frames.RAFT, response))
+            self.send(frame.source, frames.json_frame(frames.RAFT, response))
 
     def _member(self, node: str) -> RemoteNodeProtocol | None:
         member = self.members.get(node)
         if member is None:
             if len(self.members) >= self.options.nodes_max:
                 limit = self.options.nodes_max
-                self.home.setting.warn("majula nodes", f"majula: nodes beyond {limit} are ignored (majula.nodes_max)")
+                self.host.setting.warn("majula nodes", f"majula: nodes beyond {limit} are ignored (majula.nodes_max)")
                 return None
             member = self.members[node] = RemoteNodeProtocol(node, self)
-            self.home.serve(member)
+            self.host.serve(member)
         return member
 
     def _find(self) -> None:
@@ -247,17 +247,17 @@ class Network:
 
         If a node never had a route, its session is closed once the node has been idle for too long.
         """
-        now_s, routes = self.home.now(), self.routes
+        now_s, routes = self.host.now(), self.routes
         routes.own = self.neighbours.costs()
         routes.find(now_s)
         for node, member in list(self.members.items()):
-            if node not in routes.hops and (member.routed or now_s - member.heard_s > self.options.idle_timeout_s):
+            if node not in routes.hops and (member.routed or now_s - member.last_seen_s > self.options.idle_timeout_s):
                 del self.members[node]
                 member.leave()
             elif node in routes.hops:
                 member.routed = True
 
-    def _meet(self) -> None:
+    def _open_sessions(self) -> None:
         """Create a session for each reachable node.
 
         ``_find`` cannot do this itself, because the core may trigger ``_find`` in the middle of another operation.
@@ -267,28 +267,28 @@ class Network:
             if member is not None:
                 member.routed = True
 
-    def _beat(self, links: list[MajulaLinkProtocol]) -> None:
+    def _send_heartbeats(self, links: list[MajulaLinkProtocol]) -> None:
         """Send a cost request and a heartbeat on each link.
 
         A heartbeat normally lists the known links. However, a neighbour gets empty heartbeats until it has added its
         link with relay to its routing table. Before that, the neighbour could not reach the nodes in the list, and
         Majula would search forever for a route to them.
         """
-        unix_s, now_s = self.home.setting.wall(), self.home.now()
-        known = self.routes.told(next(self._versions), rfc3339(unix_s), now_s)
-        full, empty = (self._own(frames.carrying(frames.HEARTBEAT, each)) for each in (known, {}))
+        unix_s, now_s = self.host.setting.wall(), self.host.now()
+        known = self.routes.advertised_links(next(self._versions), rfc3339(unix_s), now_s)
+        full, empty = (self._stamp(frames.json_frame(frames.HEARTBEAT, each)) for each in (known, {}))
         full.ttl = empty.ttl = 1
         probe = str(int(unix_s * 1e9))
         for link in links:
             self.neighbours.probe(link, probe, now_s)
-            self.neighbours.write(link, self._own(Frame(frames.COST_REQUEST, probe, to=link.peer, ttl=1)))
+            self.neighbours.write(link, self._stamp(Frame(frames.COST_REQUEST, probe, to=link.peer, ttl=1)))
             self.neighbours.write(link, full if self.neighbours.is_mutual(link, now_s) else empty)
 
     def _announce(self) -> None:
-        for frame in self._offers.due(self.home.topics(), self.home.services()):
-            self.neighbours.flood(self._own(frame), "")
+        for frame in self._offers.due(self.host.topics(), self.host.services()):
+            self.neighbours.flood(self._stamp(frame), "")
 
-    def _own(self, frame: Frame) -> Frame:
+    def _stamp(self, frame: Frame) -> Frame:
         frame.source, frame.version_seq = self.options.node, next(self._numbers)
         return frame
 

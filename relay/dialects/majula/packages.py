@@ -46,18 +46,18 @@ class Package(msgspec.Struct, omit_defaults=True):
 
 
 class EncodedMessage(SharedEncoding):
-    """An outgoing message. ``made`` caches the encoded event for each method."""
+    """An outgoing message. ``_by_method`` caches the encoded event for each method."""
 
     def __init__(self, message: Message) -> None:
         super().__init__(message)
-        self.made: dict[str, bytes] = {}
+        self._by_method: dict[str, bytes] = {}
 
     def published(self, method: str) -> bytes:
         """Encode the event as a package. ``args`` is omitted unless the body is a JSON object."""
-        if method not in self.made:
+        if method not in self._by_method:
             topic = names.topic_of(self.message.name) or self.message.name
-            self.made[method] = encoded(Package(method, topic, args=object_in(self.message.body) or None))
-        return self.made[method]
+            self._by_method[method] = encoded(Package(method, topic, args=object_in(self.message.body) or None))
+        return self._by_method[method]
 
 
 def encoded(package: Package) -> bytes:
@@ -86,10 +86,10 @@ def value_of(message: Message) -> object:
         return message.body or None
 
 
-def private(push: Message, here: str) -> bytes:
+def private(push: Message, node_id: str) -> bytes:
     """Encode a push as a PRIVATE_MESSAGE package."""
     user = push.get(kinds.FROM_USER, "") if push.sender is None else push.sender.user
-    args = {"source_node": names.node_of(user) or here, "message": value_of(push)}
+    args = {"source_node": names.node_of(user) or node_id, "message": value_of(push)}
     return encoded(Package("PRIVATE_MESSAGE", args=args))
 
 
@@ -105,10 +105,10 @@ def texts(args: Args, *keys: str, missing: str = "") -> list[str]:
     return [str(each) for each in found]
 
 
-def sent(here: str, node: str, client: str, content: object, seq: int) -> Message:
+def sent(node_id: str, node: str, client: str, content: object, seq: int) -> Message:
     """Build the push for a private message. Raises ``BadName`` for an invalid client ID."""
     check_id(client, "target_client")
-    name, user = (names.PRIVATE, client) if node == here else (names.push_of(client), names.user_of(node))
+    name, user = (names.PRIVATE, client) if node == node_id else (names.push_of(client), names.user_of(node))
     return Message(kinds.PUSH, name, msgspec.json.encode(content), kinds.JSON, 0, seq, {kinds.USER: user})
 
 
@@ -123,12 +123,12 @@ def called(options: Majula, node: str, provider: str, function: str, args: Args,
     return Message(kinds.PULL, name, msgspec.json.encode(args), kinds.JSON, 0, seq, fields)
 
 
-def error_in(result: object, here: str, node: str) -> str | None:
+def error_in(result: object, node_id: str, node: str) -> str | None:
     """Return the error that a result from ``node`` reports, or None.
 
     A result with the key ``error`` is treated as a failure only if it comes from another node.
     """
-    return str(result["error"]) if node != here and isinstance(result, dict) and "error" in result else None
+    return str(result["error"]) if node != node_id and isinstance(result, dict) and "error" in result else None
 
 
 def failure(node: str, provider: str) -> str:

@@ -96,8 +96,8 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
     """The session of one remote node.
 
     Attributes:
-        came_by: The neighbour that delivered the node's last message.
-        heard_s: When that message arrived.
+        last_hop: The neighbour that delivered the node's last message.
+        last_seen_s: When that message arrived.
         routed: Whether the node has ever had a route.
         groups: The Raft groups in which the node votes.
     """
@@ -105,10 +105,10 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
     name = MAJULA
 
     def __init__(self, node: str, network: Network) -> None:
-        super().__init__(network.home.setting)
+        super().__init__(network.host.setting)
         self.node = node
-        self.came_by = ""
-        self.heard_s = network.home.now()
+        self.last_hop = ""
+        self.last_seen_s = network.host.now()
         self.routed = False
         self.ended = False
         self.groups: Collection[str] = ()
@@ -133,12 +133,12 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         """End the session because the node is unreachable."""
         if not self.ended:
             self.ended = True
-            self.turns.tell(write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text="the Majula network")))
+            self.scheduler.tell(write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text="the Majula network")))
 
     def closed(self) -> None:
         self.ended = True
 
-    def hear(self, frame: Frame) -> None:
+    def frame_received(self, frame: Frame) -> None:
         """Handle a message from the node. Raises ``BadBody`` if it is malformed."""
         match frame.type:
             case frames.PUBLISH:
@@ -179,7 +179,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
                 self._call(message)
             elif message.kind == kinds.PUSH:
                 private = P2PMessage(names.client_of(message.name), msgspec.Raw(json_of(message)))
-                self._send(frames.carrying(frames.P2P, private))
+                self._send(frames.json_frame(frames.P2P, private))
             elif message.kind == kinds.CANCEL:
                 self._calls.pop(self._invoked.pop(message.seq, 0), None)
             elif message.kind == kinds.UNREGISTER:
@@ -192,56 +192,56 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             else:
                 self.setting.warn("majula unsent", f"majula: {message.name!r} is not sent to {self.node!r}: {error}")
 
-    def respond(self, asked: PendingRpc, result: bytes = b"null", error: str = "") -> None:
+    def respond(self, pending: PendingRpc, result: bytes = b"null", error: str = "") -> None:
         """Answer a call that the remote node made."""
-        response = Response(asked.function, msgspec.Raw(result), error)
+        response = Response(pending.function, msgspec.Raw(result), error)
         try:
-            self._send(frames.carrying(frames.RESPONSE, response, invoke_id=asked.invoke_id))
+            self._send(frames.json_frame(frames.RESPONSE, response, invoke_id=pending.invoke_id))
         except errors.BadBody as large:
-            response = Response(asked.function[:NAME_BYTES_MAX], NULL, str(large))
-            self._network.send(self.node, frames.carrying(frames.RESPONSE, response, invoke_id=asked.invoke_id))
+            response = Response(pending.function[:NAME_BYTES_MAX], NULL, str(large))
+            self._network.send(self.node, frames.json_frame(frames.RESPONSE, response, invoke_id=pending.invoke_id))
 
     # --- from the node ----------------------------------------------------------------------------------------------
 
     def _subscribe(self, channels: set[str]) -> None:
         self._change(self._channels, channels, kinds.SUBSCRIBE, kinds.UNSUBSCRIBE)
 
-    def _change(self, held: set[str], wanted: Collection[str], begin: int, end: int) -> None:
-        for name in held.difference(wanted):
-            held.remove(name)
+    def _change(self, current: set[str], desired: Collection[str], begin: int, end: int) -> None:
+        for name in current.difference(desired):
+            current.remove(name)
             self._to_core(Message(end, name))
         limit = self._network.options.topics_max
-        for name in sorted(set(wanted) - held):
+        for name in sorted(set(desired) - current):
             if len(name) > NAME_BYTES_MAX:
                 error_message = f"majula: topics and functions of {self.node!r} with more than {NAME_BYTES_MAX} bytes"
                 self.setting.warn("majula names", f"{error_message} are ignored")
                 continue
-            if len(held) >= limit:
+            if len(current) >= limit:
                 error_message = f"majula: topics and functions of {self.node!r} beyond {limit} are ignored"
                 self.setting.warn("majula topics", f"{error_message} (majula.topics_max)")
                 return
-            held.add(name)
+            current.add(name)
             self._to_core(Message(begin, name, OFFER if begin == kinds.REGISTER else b"", kinds.JSON))
 
     def _request(self, frame: Frame) -> None:
         network, request = self._network, frames.inside(frame, Request)
         params = b"{}" if request.params == NULL else bytes(request.params)
         own = frame.entity == names.INIT
-        asked = PendingRpc(frame.invoke_id, request.fun, params if own and request.fun in OWN else None)
+        pending = PendingRpc(frame.invoke_id, request.fun, params if own and request.fun in OWN else None)
         # A retransmission has a new VersionSeq. ``self`` is in the key because a restarted node reuses IDs.
-        if network.seen.again((self, frame.invoke_id, frame.entity, frame.data), network.home.now()):
-            self.respond(asked, error=f"duplicate invokeId: {frame.invoke_id}")
+        if network.seen.is_duplicate((self, frame.invoke_id, frame.entity, frame.data), network.host.now()):
+            self.respond(pending, error=f"duplicate invokeId: {frame.invoke_id}")
         elif own and request.fun == ALL_FUNCTIONS:
             try:
-                self.respond(asked, listed(params, network.home.services()))
+                self.respond(pending, listed(params, network.host.services()))
             except errors.BadBody as error:
-                self.respond(asked, error=str(error))
+                self.respond(pending, error=str(error))
         elif own and request.fun.startswith(OPENING):
-            network.home.open(self.node, request.fun, params, partial(self.respond, asked))
+            network.host.open(self.node, request.fun, params, partial(self.respond, pending))
         else:
             fields: Fields = {kinds.DEADLINE_MS: round(network.options.call_timeout_s * 1000)}
             name = names.procedure_of(frame.entity, request.fun)
-            self._to_core(Message(kinds.PULL, name, params, kinds.JSON, 0, self.ask(asked), fields))
+            self._to_core(Message(kinds.PULL, name, params, kinds.JSON, 0, self.add_pending(pending), fields))
 
     def _response(self, frame: Frame) -> None:
         response = frames.inside(frame, Response)
@@ -265,23 +265,23 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
 
     def _answered(self, message: Message) -> None:
         """Respond to the node's call. Only the last part of a streamed reply is sent."""
-        asked = self.answered(message)
-        if asked is None:
+        pending = self.answered(message)
+        if pending is None:
             if message.kind == kinds.ERROR:
                 self.log_error(message, f"a message of {self.node!r} is refused")
             return
         try:
             if message.kind == kinds.REPLY:
                 if not message.flags & kinds.MORE:
-                    self.respond(asked, json_of(message))
+                    self.respond(pending, json_of(message))
             elif message.get(kinds.ERROR_CODE) != NO_PROVIDER:
-                self.respond(asked, error=error_text(message) or "the call has failed")
-            elif asked.params is None:
-                self.respond(asked, error=NOT_FOUND)
+                self.respond(pending, error=error_text(message) or "the call has failed")
+            elif pending.params is None:
+                self.respond(pending, error=NOT_FOUND)
             else:
-                self.respond(asked, OWN[asked.function](asked.params, self._network.options.node, self.setting))
+                self.respond(pending, OWN[pending.function](pending.params, self._network.options.node, self.setting))
         except errors.BadBody as error:
-            self.respond(asked, error=str(error))
+            self.respond(pending, error=str(error))
 
     def _event(self, message: Message) -> None:
         topic = names.topic_of(message.name)
@@ -304,7 +304,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             raise errors.BadBody("the parameters of a Majula function must be a JSON object")
         invoke_id = next(self._network.invoke_ids)
         request = Request(service[1], msgspec.Raw(b"{}" if params == b"null" else params))
-        if not self._send(frames.carrying(frames.REQUEST, request, service[0], invoke_id)):
+        if not self._send(frames.json_frame(frames.REQUEST, request, service[0], invoke_id)):
             raise errors.NoReceiver(f"there is no route to the node {self.node}")
         if message.kind == kinds.PULL:
             self._calls[invoke_id], self._invoked[message.seq] = message.seq, invoke_id

@@ -46,35 +46,35 @@ class Edge(msgspec.Struct, gc=False):
 LinkSet = dict[str, dict[str, Edge] | None]
 
 
-class _Known(msgspec.Struct, gc=False):
-    """A known link. ``news_s`` is when its version last rose, and ``seen_s`` is when a heartbeat last listed it."""
+class _KnownLink(msgspec.Struct, gc=False):
+    """A known link. ``updated_s`` is when its version last rose, and ``seen_s`` is when a heartbeat last listed it."""
 
     edge: Edge
-    news_s: float
+    updated_s: float
     seen_s: float
     withdrawn: bool = False
 
 
 class Routes:
-    """The routing table of the node ``me``.
+    """The routing table of the node ``node_id``.
 
     ``own`` maps each neighbour to the cost of its link. Times are seconds on a monotonic clock.
     """
 
-    def __init__(self, me: str, timeout_s: float, links_max: int) -> None:
+    def __init__(self, node_id: str, timeout_s: float, links_max: int) -> None:
         self.own: dict[str, int] = {}
         self.hops: dict[str, str] = {}
         """Maps each reachable node, nearest first, to the next hop. Updated by ``find``."""
-        self._me = me
+        self._node_id = node_id
         self._timeout_s = timeout_s
         self._links_max = links_max
-        self._known: dict[tuple[str, str], _Known] = {}
+        self._known: dict[tuple[str, str], _KnownLink] = {}
 
-    def hear(self, neighbour: str, links: LinkSet, now_s: float) -> bool:
+    def merge(self, neighbour: str, links: LinkSet, now_s: float) -> bool:
         """Merge a neighbour's heartbeat. Return False if some links were ignored because the table is full."""
         room = True
         for source, edges in links.items():
-            if source == self._me or (source != neighbour and source in self.own):
+            if source == self._node_id or (source != neighbour and source in self.own):
                 continue
             for target, edge in (edges or {}).items():
                 if not (is_node(source) and is_node(target)):
@@ -87,7 +87,7 @@ class Routes:
                 elif known is None or edge.version > known.edge.version or (
                     source == neighbour and edge.version < known.edge.version
                 ):
-                    self._known[source, target] = _Known(edge, now_s, now_s)
+                    self._known[source, target] = _KnownLink(edge, now_s, now_s)
                 else:
                     known.seen_s = now_s
         named = links.get(neighbour) or {}
@@ -101,21 +101,21 @@ class Routes:
         self._known = {key: each for key, each in self._known.items() if now_s - each.seen_s <= self._timeout_s}
         outgoing: dict[str, list[Edge]] = {}
         for (source, target), known in self._known.items():
-            if self._lives(known, now_s) or (
-                not known.withdrawn and self._lives(self._known.get((target, source)), now_s)
+            if self._is_live(known, now_s) or (
+                not known.withdrawn and self._is_live(self._known.get((target, source)), now_s)
             ):
                 outgoing.setdefault(source, []).append(known.edge)
         hops: dict[str, str] = {}
         nearest = sorted((max(cost, COST_MIN), node, node) for node, cost in self.own.items())
         while nearest:
             cost, node, hop = heappop(nearest)
-            if node not in hops and node != self._me:
+            if node not in hops and node != self._node_id:
                 hops[node] = hop
                 for edge in outgoing.get(node, ()):
                     heappush(nearest, (cost + max(edge.cost, COST_MIN), edge.target, hop))
         self.hops = hops
 
-    def told(self, version: int, time: str, now_s: float) -> Mapping[str, Mapping[str, Edge]]:
+    def advertised_links(self, version: int, time: str, now_s: float) -> Mapping[str, Mapping[str, Edge]]:
         """Return the live links to list in a heartbeat.
 
         This node's own links are given the version ``version``. ``time`` is the current time in RFC 3339 format.
@@ -123,10 +123,10 @@ class Routes:
         A Majula node searches for a route forever if it learns of a node that it cannot reach. A link is therefore
         listed only if it can be reached from this node through the other listed links.
         """
-        edges = deque(Edge(self._me, node, cost, version, f"{self._me}-1") for node, cost in self.own.items())
+        edges = deque(Edge(self._node_id, node, cost, version, f"{self._node_id}-1") for node, cost in self.own.items())
         outgoing: dict[str, list[Edge]] = {}
         for known in self._known.values():
-            if self._lives(known, now_s):
+            if self._is_live(known, now_s):
                 outgoing.setdefault(known.edge.source, []).append(known.edge)
         links: dict[str, dict[str, Edge]] = {}
         while edges:
@@ -136,5 +136,5 @@ class Routes:
             links.setdefault(edge.source, {})[edge.target] = edge
         return links
 
-    def _lives(self, known: _Known | None, now_s: float) -> bool:
-        return known is not None and not known.withdrawn and now_s - known.news_s <= self._timeout_s
+    def _is_live(self, known: _KnownLink | None, now_s: float) -> bool:
+        return known is not None and not known.withdrawn and now_s - known.updated_s <= self._timeout_s

@@ -43,7 +43,7 @@ NAME: Final = SIGNALING
 
 A Majula node may have the same ID as a client. The device name keeps their sessions from replacing each other.
 """
-WAY: Final = "majula"
+PATH_TYPE: Final = "majula"
 SERVER: Final = "server"
 RESPONSE: Final = "kcp_connection_response"
 REQUEST: Final = "request_kcp_connection"
@@ -117,21 +117,21 @@ class Signaling(DialectProtocol):
         super().__init__(setting)
         self._admit = admit
         self._seen = seen
-        self._turns: DialectScheduler
-        self._me: _Register | None = None
+        self._scheduler: DialectScheduler
+        self._registration: _Register | None = None
         self._welcomed = self._watching = False
         self._seq = 0
         self._pending: dict[Key, _PendingRequest] = {}
-        self._rung: dict[int, tuple[Key, str]] = {}
+        self._invites: dict[int, tuple[Key, str]] = {}
         """Maps the seq of each invitation to the requester's key and the call ID."""
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        self._turns = turns
+        self._scheduler = turns
         return NOTHING
 
     def receive(self, data: bytes) -> Iterable[Message]:
         try:
-            return self._take(msgspec.json.decode(data, type=_Frame))
+            return self._handle_frame(msgspec.json.decode(data, type=_Frame))
         except UNREADABLE as error:
             self.failed = errors.RemoteProtocolError(f"the message cannot be read: {error}")
         except errors.RelayError as error:
@@ -144,9 +144,9 @@ class Signaling(DialectProtocol):
         if message.kind in ANSWERS:
             self._answered(message)
         elif message.kind == kinds.PULL:
-            self._ring(message)
+            self._handle_invite(message)
         elif message.kind == kinds.CANCEL:
-            self._rung.pop(message.seq, None)
+            self._invites.pop(message.seq, None)
         elif message.kind == kinds.PUSH:
             self._signalled(message)
         elif message.kind == kinds.PING:
@@ -162,18 +162,18 @@ class Signaling(DialectProtocol):
             self._write("register_response", SERVER, {"status": "error", "error": str(self.refused)})
 
     def ponged(self) -> None:
-        if self._welcomed and self._me is not None:
-            self._seen(self.identity.realm, self._me.node_id, self._me.name)
+        if self._welcomed and self._registration is not None:
+            self._seen(self.identity.realm, self._registration.node_id, self._registration.name)
 
     def closed(self) -> None:
         self.ponged()
 
     # --- from the node ----------------------------------------------------------------------------------------------
 
-    def _take(self, frame: _Frame) -> Iterable[Message]:
+    def _handle_frame(self, frame: _Frame) -> Iterable[Message]:
         if frame.type == "register":
             return (self._register(msgspec.convert(frame.data, _Register)),)
-        if self._me is None:
+        if self._registration is None:
             raise errors.Unauthenticated("register is expected first")
         if frame.type == "heartbeat":
             return (Message(kinds.PING, seq=HEARTBEAT),)
@@ -186,20 +186,20 @@ class Signaling(DialectProtocol):
         return NOTHING
 
     def _register(self, content: _Register) -> Message:
-        if self._me is not None:
-            if content.node_id != self._me.node_id:
-                raise errors.Conflict(f"this connection is already registered as node {self._me.node_id}")
+        if self._registration is not None:
+            if content.node_id != self._registration.node_id:
+                raise errors.Conflict(f"this connection is already registered as node {self._registration.node_id}")
             return Message(kinds.PING, seq=REGISTERED)
         check_id(content.node_id, "node_id")
         self.identity, token = self._admit(content.node_id)
-        self._me = content
+        self._registration = content
         return hello(Login(user=content.node_id, device=NAME, token=token, client=content.name))
 
     def _request(self, content: _Request) -> Iterable[Message]:
         key = content.to_node_id, content.invoke_id
         if key in self._pending:
             return NOTHING  # A duplicate: one response answers both requests.
-        body = {"user": content.to_node_id, "device": NAME, "ways": [WAY], "info": _Info(content.invoke_id)}
+        body = {"user": content.to_node_id, "device": NAME, "ways": [PATH_TYPE], "info": _Info(content.invoke_id)}
         pull = self._pull("$direct.call", msgspec.json.encode(body), kinds.JSON)
         self._pending[key] = _PendingRequest(pull.seq)
         return (pull,)
@@ -210,47 +210,47 @@ class Signaling(DialectProtocol):
         The invitation is found by ``invoke_id``. The requester's ID is checked only if several invitations share that
         value.
         """
-        found = [(seq, key[0], call) for seq, (key, call) in self._rung.items() if key[1] == content.invoke_id]
+        found = [(seq, key[0], call) for seq, (key, call) in self._invites.items() if key[1] == content.invoke_id]
         if len(found) > 1:
             found = [each for each in found if each[1] in (content.from_node_id, content.to_node_id, to)]
         if not found:
             return NOTHING
         seq, _, call = found[0]
-        del self._rung[seq]
+        del self._invites[seq]
         signal = b"%b %b" % (call.encode(), msgspec.json.encode(content))
         return (
-            write(kinds.REPLY, CallAccepted((WAY,)), seq), self._pull("$direct.signal", signal, kinds.TEXT),
+            write(kinds.REPLY, CallAccepted((PATH_TYPE,)), seq), self._pull("$direct.signal", signal, kinds.TEXT),
             self._pull("$direct.end", call.encode(), kinds.TEXT),
         )  # fmt: skip
 
     # --- from the core ----------------------------------------------------------------------------------------------
 
-    def _ring(self, pull: Message) -> None:
-        assert self._me is not None
+    def _handle_invite(self, pull: Message) -> None:
+        assert self._registration is not None
         try:
-            ring = read(pull, CallInvite) if pull.name == "$direct.ring" else CallInvite("", "")
-            info = msgspec.convert(ring.info, _Info) if WAY in ring.ways else None
+            invite = read(pull, CallInvite) if pull.name == "$direct.ring" else CallInvite("", "")
+            info = msgspec.convert(invite.info, _Info) if PATH_TYPE in invite.ways else None
         except (errors.BadBody, msgspec.ValidationError):
             info = None
         if info is None:
-            error_message = f"a Majula node accepts only $direct.call with the way {WAY} and an invoke_id"
+            error_message = f"a Majula node accepts only $direct.call with the way {PATH_TYPE} and an invoke_id"
             fields = {kinds.ERROR_CODE: errors.NoProvider.code, kinds.OUTCOME: "not_done"}
-            self._turns.tell(Message(kinds.ERROR, "", error_message.encode(), kinds.TEXT, 0, pull.seq, fields))
+            self._scheduler.tell(Message(kinds.ERROR, "", error_message.encode(), kinds.TEXT, 0, pull.seq, fields))
             return
-        caller = ring.user or ring.session
-        self._rung[pull.seq] = (caller, info.invoke_id), ring.call
-        data = {"from_node_id": caller, "to_node_id": self._me.node_id, "invoke_id": info.invoke_id}
+        caller = invite.user or invite.session
+        self._invites[pull.seq] = (caller, info.invoke_id), invite.call
+        data = {"from_node_id": caller, "to_node_id": self._registration.node_id, "invoke_id": info.invoke_id}
         self._write(REQUEST, caller, data)
 
     def _answered(self, answer: Message) -> None:
-        key = next((key for key, asked in self._pending.items() if asked.seq == answer.seq), None)
+        key = next((key for key, pending in self._pending.items() if pending.seq == answer.seq), None)
         if answer.kind == kinds.ERROR:
             if key is not None:
-                nobody = answer.get(kinds.ERROR_CODE) == errors.NoReceiver.code
-                self._give_up(key, NOT_FOUND if nobody else error_text(answer))
+                no_receiver = answer.get(kinds.ERROR_CODE) == errors.NoReceiver.code
+                self._give_up(key, NOT_FOUND if no_receiver else error_text(answer))
         elif key is not None:
-            asked = self._pending[key]
-            asked.call, asked.accepted_s = read(answer, CallInvite).call, self.setting.wall()
+            pending = self._pending[key]
+            pending.call, pending.accepted_s = read(answer, CallInvite).call, self.setting.wall()
             self._watch()
         elif answer.body.startswith(b"{"):
             self._end(read(answer, CallInvite).call)  # The response arrived before the acceptance.
@@ -261,21 +261,21 @@ class Signaling(DialectProtocol):
         These messages can be trusted. Their names start with ``$``, so only the core can send them, and it does so only
         for calls that this session takes part in.
         """
-        assert self._me is not None
+        assert self._registration is not None
         call, _, text = push.body.partition(b" ")
         if push.name == "$direct.end":
-            for key in [key for key, asked in self._pending.items() if asked.call.encode() == call]:
+            for key in [key for key, pending in self._pending.items() if pending.call.encode() == call]:
                 self._give_up(key, "the target node has left")
         elif push.name == "$direct.signal" and push.sender is not None:
             try:
                 content = msgspec.json.decode(text, type=_Response)
             except UNREADABLE:
                 return  # The signal is for a different transport.
-            content.from_node_id, content.to_node_id = self._me.node_id, push.sender.user
-            asked = self._pending.pop((push.sender.user, content.invoke_id), None)
-            if asked is not None:
+            content.from_node_id, content.to_node_id = self._registration.node_id, push.sender.user
+            pending = self._pending.pop((push.sender.user, content.invoke_id), None)
+            if pending is not None:
                 self._write(RESPONSE, push.sender.user, content)
-                self._end(asked.call)
+                self._end(pending.call)
 
     def _watch(self) -> None:
         """Time out accepted requests, because a relay client may accept a call and then never respond."""
@@ -283,39 +283,39 @@ class Signaling(DialectProtocol):
 
         def check() -> None:
             self._watching = False
-            for key, asked in list(self._pending.items()):
-                if asked.call and not 0 <= self.setting.wall() - asked.accepted_s < wait_s:
+            for key, pending in list(self._pending.items()):
+                if pending.call and not 0 <= self.setting.wall() - pending.accepted_s < wait_s:
                     self._give_up(key, "the target node did not send an address in time (timing.handshake_timeout_s)")
             self._watch()
 
         if not self._watching and any(each.call for each in self._pending.values()):
             self._watching = True
-            self._turns.after(wait_s, check)
+            self._scheduler.after(wait_s, check)
 
-    def _give_up(self, key: Key, why: str) -> None:
-        assert self._me is not None
+    def _give_up(self, key: Key, reason: str) -> None:
+        assert self._registration is not None
         self._end(self._pending.pop(key).call)
         # Majula's server sends only ``error`` and ``invoke_id``, but its nodes panic without the other fields.
         data = {
-            "error": why, "invoke_id": key[1], "from_node_id": self._me.node_id, "to_node_id": key[0],
-            "public_addr": "", "success": False, "error_msg": why,
+            "error": reason, "invoke_id": key[1], "from_node_id": self._registration.node_id, "to_node_id": key[0],
+            "public_addr": "", "success": False, "error_msg": reason,
         }  # fmt: skip
         self._write(RESPONSE, SERVER, data)
 
     def _end(self, call: str) -> None:
         if call:
-            self._turns.tell(self._pull("$direct.end", call.encode(), kinds.TEXT))
+            self._scheduler.tell(self._pull("$direct.end", call.encode(), kinds.TEXT))
 
     def _pull(self, name: str, body: bytes, codec: int) -> Message:
         self._seq += 1
         return Message(kinds.PULL, name, body, codec, 0, self._seq)
 
     def _write(self, type_: str, sender: str, data: object) -> None:
-        to = "" if self._me is None else self._me.node_id
-        frame = {"type": type_, "from": sender, "to": to, "data": data, "timestamp": moment(self.setting.wall())}
+        to = "" if self._registration is None else self._registration.node_id
+        frame = {"type": type_, "from": sender, "to": to, "data": data, "timestamp": to_datetime(self.setting.wall())}
         self.line.write(msgspec.json.encode(frame))
 
 
-def moment(unix_s: float) -> datetime:
+def to_datetime(unix_s: float) -> datetime:
     """Convert a Unix time to a datetime, which JSON encodes as RFC 3339."""
     return datetime.fromtimestamp(unix_s, UTC)

@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from relay.config.addresses import host_and_port
 from relay.dialects.majula.frames import UNREADABLE
-from relay.dialects.majula.signaling import REQUEST, RESPONSE, Text, moment
+from relay.dialects.majula.signaling import REQUEST, RESPONSE, Text, to_datetime
 from relay.errors import RemoteProtocolError
 
 
@@ -54,16 +54,17 @@ def request(node: str, target: str, invoke_id: str, unix_s: float) -> bytes:
     return _write(REQUEST, node, {"to_node_id": target, "invoke_id": invoke_id}, unix_s)
 
 
-def response(node: str, asked: SignalingData, address: str, error: str, unix_s: float) -> bytes:
+def response(node: str, request: SignalingData, address: str, error: str, unix_s: float) -> bytes:
     """Encode the response to another node's request.
 
     ``from`` names the requester, because Majula's server delivers a response to the node in that field.
     """
     data = {
-        "invoke_id": asked.invoke_id, "from_node_id": asked.from_node_id, "to_node_id": node, "public_addr": address,
+        "invoke_id": request.invoke_id, "from_node_id": request.from_node_id, "to_node_id": node,
+        "public_addr": address,
         "success": not error, "error_msg": error,
     }  # fmt: skip
-    return _write(RESPONSE, asked.from_node_id, data, unix_s)
+    return _write(RESPONSE, request.from_node_id, data, unix_s)
 
 
 def address_request(node: str, port: int) -> bytes:
@@ -90,4 +91,6 @@ def is_address(text: str) -> bool:
 
 
 def _write(type_: str, sender: str, data: dict[str, Any], unix_s: float) -> bytes:
-    return msgspec.json.encode({"type": type_, "from": sender, "to": "", "data": data, "timestamp": moment(unix_s)})
+    return msgspec.json.encode(
+        {"type": type_, "from": sender, "to": "", "data": data, "timestamp": to_datetime(unix_s)}
+    )

@@ -39,14 +39,14 @@ class MajulaSseProtocol(HttpStreamProtocol):
 
     name = "majula.events"
     encode = EncodedMessage
-    beat = b": ping\n\n"
+    heartbeat = b": ping\n\n"
 
     def __init__(
-        self, setting: ListenerSettings, here: str, client: str, topic: str, admit: Admit, start: bytes,
+        self, setting: ListenerSettings, node_id: str, client: str, topic: str, admit: Admit, start: bytes,
         refusal: Callable[[errors.RelayError], bytes],
     ) -> None:  # fmt: skip
         super().__init__(setting)
-        self._here = here
+        self._node_id = node_id
         self._client = "" if topic else client
         self._topic = topic
         self.identity, self._token = admit(self._client)
@@ -67,7 +67,7 @@ class MajulaSseProtocol(HttpStreamProtocol):
         if message.kind == kinds.EVENT:
             self._write(shared.published("PUBLISH"), key, flags)
         elif message.kind == kinds.PUSH and self._client:
-            self._write(packages.private(message, self._here), key, flags)
+            self._write(packages.private(message, self._node_id), key, flags)
         elif message.kind == kinds.PING and not self._start:
             self.line.ping()
         elif message.kind == (kinds.REPLY if self._topic else kinds.WELCOME):

@@ -58,11 +58,11 @@ class StreamEndpoint(Protocol):
     def data(self, data: bytes) -> None:
         """Consume the next bytes."""
 
-    def writable(self, yes: bool) -> None:
+    def writable(self, is_writable: bool) -> None:
         """Resume or pause writing, depending on whether the stub can accept more."""
 
-    def closed(self, why: str) -> None:
-        """Handle the end of the stream. ``why`` is "" if it is complete. Not called after ``Stub.close``."""
+    def closed(self, reason: str) -> None:
+        """Handle the end of the stream. ``reason`` is "" if it is complete. Not called after ``Stub.close``."""
 
 
 class StreamSegment(msgspec.Struct):
@@ -104,11 +104,11 @@ class Stub:
         self._unacked_bytes = 0
         self._sent = 0
         self._full = self._stuck = False
-        self._ahead: dict[int, bytes] = {}
-        self._ahead_bytes = 0
+        self._out_of_order: dict[int, bytes] = {}
+        self._out_of_order_bytes = 0
         self._received = self._highest = 0
-        self._asked: set[int] = set()
-        self._fitting = 1
+        self._resend_requested: set[int] = set()
+        self._window_messages = 1
         """How many messages fit in the window, assuming that they have the size of the most recent one.
 
         At most this many missing messages are requested at a time.
@@ -129,17 +129,17 @@ class Stub:
         self._deliver()
         self.pump()
 
-    def reset(self, why: str, tell: bool = True) -> None:
-        """Close the stream immediately, and notify the remote node if ``tell`` is set."""
+    def reset(self, reason: str, notify_peer: bool = True) -> None:
+        """Close the stream immediately, and notify the remote node if ``notify_peer`` is set."""
         if self._closed:
             return
         self._closed = True
-        self._network.streams.forget(self)
-        if tell and self.peer:
+        self._network.streams.remove(self)
+        if notify_peer and self.peer:
             self._network.send(self.node, Frame(frames.CLOSE, self.peer))
         end, self._end = self._end, None
         if end is not None:
-            end.closed(why)
+            end.closed(reason)
 
     def pause(self) -> None:
         """Stop delivering data to the endpoint."""
@@ -152,14 +152,14 @@ class Stub:
 
     # --- for Streams ------------------------------------------------------------------------------------------------
 
-    def take(self, type_: int, piece: StreamSegment) -> None:
+    def handle_segment(self, type_: int, piece: StreamSegment) -> None:
         """Handle data, an acknowledgement or a retransmission request."""
         self.quiet_s = 0
         if type_ == frames.DATA:
-            self._keep(piece.seq, piece.data or b"")
-            self._deliver(again=True)
+            self._buffer_segment(piece.seq, piece.data or b"")
+            self._deliver(force_ack=True)
         elif type_ == frames.RESEND:
-            self._again(piece.seq)
+            self._retransmit(piece.seq)
         else:
             while self._unacked and (seq := next(iter(self._unacked))) <= piece.ack:
                 self._unacked_bytes -= len(self._unacked.pop(seq)) + OVERHEAD_BYTES
@@ -201,10 +201,12 @@ class Stub:
         """Check timeouts and retransmit. Called every second."""
         options = self._network.options
         self.quiet_s += 1
-        self._asked.clear()
+        self._resend_requested.clear()
         if not self.peer and self.quiet_s > options.call_timeout_s:
             self.reset(f"{self.node} has not answered in time (majula.call_timeout_s)")
-        elif self.quiet_s > options.idle_timeout_s and (self._owed() or self.node not in self._network.members):
+        elif self.quiet_s > options.idle_timeout_s and (
+            self._is_awaiting_peer() or self.node not in self._network.members
+        ):
             self.reset(f"{self.node} has stopped answering (majula.idle_timeout_s)")
         elif self.quiet_s > options.stream_idle_s:
             self.reset("the stream was idle for too long (majula.stream_idle_s)")
@@ -214,58 +216,58 @@ class Stub:
                 self.peer_closed()
             if self._stuck and self._unacked:
                 for seq in sorted({next(iter(self._unacked)), self._sent}):
-                    self._again(seq)
+                    self._retransmit(seq)
             self._stuck = bool(self._unacked)
             self._deliver()
             self.pump()
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
-    def _owed(self) -> bool:
+    def _is_awaiting_peer(self) -> bool:
         """Return whether the remote node owes us data or an acknowledgement."""
         return bool(self._unacked and not self._peer_closed) or (self._highest > self._received and not self._paused)
 
-    def _keep(self, seq: int, data: bytes) -> None:
-        if not self._received < seq <= self._received + AHEAD_MAX or seq in self._ahead:
+    def _buffer_segment(self, seq: int, data: bytes) -> None:
+        if not self._received < seq <= self._received + AHEAD_MAX or seq in self._out_of_order:
             return
         self._highest = max(self._highest, seq)
-        self._asked.discard(seq)
-        self._fitting = min(max(self._window // (len(data) + OVERHEAD_BYTES), 1), RESEND_REQUESTS_MAX)
-        self._ahead[seq] = data
-        self._ahead_bytes += len(data) + OVERHEAD_BYTES
-        while self._ahead_bytes > self._window and len(self._ahead) > 1:
-            self._ahead_bytes -= len(self._ahead.pop(max(self._ahead))) + OVERHEAD_BYTES
+        self._resend_requested.discard(seq)
+        self._window_messages = min(max(self._window // (len(data) + OVERHEAD_BYTES), 1), RESEND_REQUESTS_MAX)
+        self._out_of_order[seq] = data
+        self._out_of_order_bytes += len(data) + OVERHEAD_BYTES
+        while self._out_of_order_bytes > self._window and len(self._out_of_order) > 1:
+            self._out_of_order_bytes -= len(self._out_of_order.pop(max(self._out_of_order))) + OVERHEAD_BYTES
 
-    def _deliver(self, again: bool = False) -> None:
-        """Deliver in-order data to the endpoint. With ``again``, acknowledge even without progress."""
+    def _deliver(self, force_ack: bool = False) -> None:
+        """Deliver in-order data to the endpoint. With ``force_ack``, acknowledge even without progress."""
         before = self._received
-        while not self._paused and not self._closed and self._received + 1 in self._ahead:
+        while not self._paused and not self._closed and self._received + 1 in self._out_of_order:
             self._received += 1
-            data = self._ahead.pop(self._received)
-            self._ahead_bytes -= len(data) + OVERHEAD_BYTES
+            data = self._out_of_order.pop(self._received)
+            self._out_of_order_bytes -= len(data) + OVERHEAD_BYTES
             if self._end is not None and data:
                 self._end.data(data)
         if self._closed:
             return
         if self._received > before:
             self.quiet_s = 0
-        if again or self._received > before:
+        if force_ack or self._received > before:
             self._send(frames.ACK, ack=self._received)
         if self._peer_closed and self._received >= self._highest:
-            self.reset("", tell=False)
+            self.reset("", notify_peer=False)
         elif not self._paused:
-            for seq in range(self._received + 1, min(self._received + self._fitting, self._highest) + 1):
-                if seq not in self._ahead and seq not in self._asked:
-                    self._asked.add(seq)
+            for seq in range(self._received + 1, min(self._received + self._window_messages, self._highest) + 1):
+                if seq not in self._out_of_order and seq not in self._resend_requested:
+                    self._resend_requested.add(seq)
                     self._send(frames.RESEND, seq=seq)
 
-    def _again(self, seq: int) -> None:
+    def _retransmit(self, seq: int) -> None:
         if seq in self._unacked and self._network.has_room(self.node):
             self._send(frames.DATA, seq=seq, data=self._unacked[seq])
 
     def _send(self, type_: int, **fields: object) -> None:
         if self.peer:
-            self._network.send(self.node, frames.carrying(type_, {"stub_id": self.peer, **fields}))
+            self._network.send(self.node, frames.json_frame(type_, {"stub_id": self.peer, **fields}))
 
 
 class Streams:
@@ -280,7 +282,7 @@ class Streams:
         self.lingering = 0
         self._network = network
         self._random_bytes = random_bytes
-        self._asking: dict[tuple[str, int], tuple[Stub, Callable[[Stub], None] | None]] = {}
+        self._opening: dict[tuple[str, int], tuple[Stub, Callable[[Stub], None] | None]] = {}
         """Stubs that are waiting for the remote stub's ID, with their callbacks, by node and InvokeId."""
 
     def accept(self, node: str, peer: str, end: StreamEndpoint) -> Stub:
@@ -291,7 +293,7 @@ class Streams:
         """
         older = self.find(node, peer)
         if older is not None:
-            older.reset(f"{node} has given its stub to another connection", tell=False)
+            older.reset(f"{node} has given its stub to another connection", notify_peer=False)
         limit = self._network.options.streams_max
         if len(self.stubs) + self.lingering >= limit:
             raise Full(f"the limit of {limit} tunnel connections and files is reached (majula.streams_max)")
@@ -312,9 +314,9 @@ class Streams:
         The stub is writable at once. ``on_open`` is called when the node has accepted the stream.
         """
         stub, invoke_id = self.accept(node, "", end), next(self._network.invoke_ids)
-        self._asking[node, invoke_id] = stub, on_open
+        self._opening[node, invoke_id] = stub, on_open
         request = Request(function, msgspec.Raw(msgspec.json.encode({**params, "stub_id": stub.id})))
-        if not self._network.send(node, frames.carrying(frames.REQUEST, request, INIT, invoke_id)):
+        if not self._network.send(node, frames.json_frame(frames.REQUEST, request, INIT, invoke_id)):
             stub.reset(f"there is no route to {node}")
         return stub
 
@@ -329,7 +331,7 @@ class Streams:
             piece = frames.inside(frame, StreamSegment)
             stub = self.stubs.get(piece.stub_id)
             if stub is not None and stub.node == frame.source:
-                stub.take(frame.type, piece)
+                stub.handle_segment(frame.type, piece)
             if frame.type == frames.ACK:
                 self._pump()
         elif frame.type == frames.CLOSE:
@@ -338,7 +340,7 @@ class Streams:
                 stub.peer_closed()
             elif stub is not None:
                 stub.peer_closing()
-        elif frame.type == frames.RESPONSE and (frame.source, frame.invoke_id) in self._asking:
+        elif frame.type == frames.RESPONSE and (frame.source, frame.invoke_id) in self._opening:
             self._opened(frame)
         else:
             return False
@@ -349,15 +351,15 @@ class Streams:
         for stub in list(self.stubs.values()):
             stub.tick()
 
-    def forget(self, stub: Stub) -> None:
+    def remove(self, stub: Stub) -> None:
         """Remove a closed stub."""
         del self.stubs[stub.id]
-        self._asking = {key: each for key, each in self._asking.items() if each[0] is not stub}
+        self._opening = {key: each for key, each in self._opening.items() if each[0] is not stub}
 
     def _opened(self, frame: Frame) -> None:
         response = frames.inside(frame, Response)
         opened = _Opened() if response.result == NULL else parameters(bytes(response.result), _Opened)
-        stub, on_open = self._asking.pop((frame.source, frame.invoke_id))
+        stub, on_open = self._opening.pop((frame.source, frame.invoke_id))
         stub.peer = opened.peer_stub_id
         if stub.peer:
             if on_open is not None:

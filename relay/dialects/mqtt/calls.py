@@ -42,11 +42,11 @@ class RequestResponse:
     def __bool__(self) -> bool:
         return bool(self._in_flight)
 
-    def wanted(self, name: str, properties: Properties) -> bool:
+    def is_call(self, name: str, properties: Properties) -> bool:
         """Return whether a publication to ``name`` is a call."""
         return wire.RESPONSE_TOPIC in properties and any(names.matches(each, name) for each in self._patterns)
 
-    def ask(self, seq: int, name: str, payload: bytes, codec: int, properties: Properties) -> Message:
+    def start_call(self, seq: int, name: str, payload: bytes, codec: int, properties: Properties) -> Message:
         """Record a call and build its message. Raises ``BadName`` or ``Denied`` for an invalid response topic."""
         fields = fields_of(properties) or {}
         answers = name_of(properties[wire.RESPONSE_TOPIC])
@@ -57,12 +57,12 @@ class RequestResponse:
 
     def answered(self, reply: Message) -> Message | None:
         """Convert ``reply`` to a publication on the response topic. Return None if it matches no call."""
-        asked = self._in_flight.get(reply.seq)
-        if asked is None:
+        pending = self._in_flight.get(reply.seq)
+        if pending is None:
             return None
         if not reply.flags & kinds.MORE:
             del self._in_flight[reply.seq]
-        name, correlation = asked
+        name, correlation = pending
         metadata = dict(reply.get(kinds.METADATA) or ())
         if correlation:
             metadata[CORRELATION] = correlation

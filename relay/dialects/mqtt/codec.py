@@ -32,7 +32,7 @@ METHOD: Final = 0x15
 DATA: Final = 0x16
 PROBLEMS: Final = 0x17
 WILL_DELAY: Final = 0x18
-WANTS_RESPONSES: Final = 0x19
+REQUEST_RESPONSE_INFO: Final = 0x19
 RESPONSES: Final = 0x1A
 OTHER_SERVER: Final = 0x1C
 REASON: Final = 0x1F
@@ -57,7 +57,7 @@ class Reader:
         self.at = at
         self.end = len(data) if end is None else end
 
-    def take(self, size: int) -> bytes:
+    def read_bytes(self, size: int) -> bytes:
         """Read ``size`` bytes."""
         at = self.at
         self.at = at + size
@@ -67,23 +67,23 @@ class Reader:
 
     def number(self, size: int) -> int:
         """Read an unsigned integer of ``size`` bytes."""
-        return int.from_bytes(self.take(size))
+        return int.from_bytes(self.read_bytes(size))
 
     def length(self) -> int:
         """Read a variable byte integer, which must be in its shortest form."""
         value = 0
-        for place in range(4):
-            byte = self.take(1)[0]
-            value |= (byte & 0x7F) << 7 * place
+        for index in range(4):
+            byte = self.read_bytes(1)[0]
+            value |= (byte & 0x7F) << 7 * index
             if not byte & 0x80:
-                if place and not byte:
+                if index and not byte:
                     break
                 return value
         raise MqttProtocolError(MALFORMED, "a length has more than four bytes")
 
     def binary(self) -> bytes:
         """Read length-prefixed bytes."""
-        return self.take(self.number(2))
+        return self.read_bytes(self.number(2))
 
     def text(self) -> str:
         """Read a length-prefixed string."""
@@ -91,20 +91,20 @@ class Reader:
 
     def rest(self) -> bytes:
         """Read all remaining bytes."""
-        return self.take(self.end - self.at)
+        return self.read_bytes(self.end - self.at)
 
     def finish(self) -> None:
         """Check that no bytes remain."""
         if self.at != self.end:
             raise MqttProtocolError(MALFORMED, f"a packet has {self.end - self.at} bytes after its last field")
 
-    def properties(self, where: str) -> Properties:
-        """Read a property list. ``where`` is the packet's letter in ``PROPERTIES``."""
+    def properties(self, packet_name: str) -> Properties:
+        """Read a property list. ``packet_name`` is the packet's letter in ``PROPERTIES``."""
         size = self.length()
         if not size:
             return NONE
         inner = Reader(self.data, self.at, self.at + size)
-        self.take(size)
+        self.read_bytes(size)
         found: Properties = {}
         while inner.at < inner.end:
             number = inner.length()
@@ -112,7 +112,7 @@ class Reader:
             if known is None:
                 raise MqttProtocolError(MALFORMED, f"property {number} is unknown")
             read, allowed = known
-            if where not in allowed:
+            if packet_name not in allowed:
                 raise MqttProtocolError(PROTOCOL, f"property {number} is not allowed in this packet")
             value = read(inner)
             if number == PAIR:
@@ -179,7 +179,7 @@ PROPERTIES: Final[dict[int, tuple[Callable[[Reader], Any], str]]] = {
     DATA: (Reader.binary, "CX"),
     PROBLEMS: (_bit, "C"),
     WILL_DELAY: (_number(4), "W"),
-    WANTS_RESPONSES: (_bit, "C"),
+    REQUEST_RESPONSE_INFO: (_bit, "C"),
     REASON: (Reader.text, "ADX"),
     RECEIVE_MAX: (_positive(2), "C"),
     ALIAS_MAX: (_number(2), "C"),
@@ -200,7 +200,8 @@ The letters are C (CONNECT), P (PUBLISH), W (the will), S (SUBSCRIBE), U (UNSUBS
 SHORT: Final = tuple(bytes((size,)) for size in range(128))
 """Precomputed one-byte lengths."""
 _SIZES: Final = {
-    PAYLOAD_FORMAT: 1, EXPIRY: 4, SESSION_EXPIRY: 4, KEEP_ALIVE: 2, PROBLEMS: 1, WILL_DELAY: 4, WANTS_RESPONSES: 1,
+    PAYLOAD_FORMAT: 1, EXPIRY: 4, SESSION_EXPIRY: 4, KEEP_ALIVE: 2, PROBLEMS: 1, WILL_DELAY: 4,
+    REQUEST_RESPONSE_INFO: 1,
     RECEIVE_MAX: 2, ALIAS_MAX: 2, ALIAS: 2, PACKET_MAX: 4,
 }  # fmt: skip
 """The size in bytes of each integer property."""

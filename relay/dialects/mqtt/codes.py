@@ -10,12 +10,12 @@ from typing import Final
 from relay import errors
 from relay.wire import kinds
 
-GOOD: Final = 0x00
+SUCCESS: Final = 0x00
 WITH_WILL: Final = 0x04
-NOBODY: Final = 0x10
+NO_SUBSCRIBERS: Final = 0x10
 NO_SUBSCRIPTION: Final = 0x11
 CONTINUE: Final = 0x18
-AGAIN: Final = 0x19
+REAUTHENTICATE: Final = 0x19
 FAILURES_FROM: Final = 0x80
 UNSPECIFIED: Final = 0x80
 MALFORMED: Final = 0x81
@@ -50,7 +50,7 @@ OF_ERRORS: Final[dict[int, int]] = {
 """The reason code for each error from the core. The default is ``UNSPECIFIED``."""
 
 OF_CLOSES: Final[dict[int, int]] = {
-    kinds.NORMAL: GOOD, kinds.DRAIN: STOPPING, kinds.SLOW_CONSUMER: QUOTA, kinds.EXPIRED: DENIED,
+    kinds.NORMAL: SUCCESS, kinds.DRAIN: STOPPING, kinds.SLOW_CONSUMER: QUOTA, kinds.EXPIRED: DENIED,
     kinds.KICKED: ADMINISTRATIVE, kinds.REPLACED: TAKEN_OVER, kinds.PROTOCOL: PROTOCOL, kinds.IDLE: SILENCE,
     kinds.TOO_LARGE: TOO_LARGE, kinds.RATE: TOO_FAST, kinds.UNAUTHORIZED: DENIED, kinds.REVOKED: DENIED,
     kinds.LIMIT: QUOTA, kinds.UNAVAILABLE: BUSY,

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 ID_BYTES: Final = 12
 KEEP_ALIVE_FACTOR: Final = 1.5
 """A client times out after this many keep-alive intervals without a packet (MQTT 5 section 3.1.2.10)."""
-FOR_EVER: Final = 0xFFFF_FFFF
+NEVER_EXPIRES: Final = 0xFFFF_FFFF
 TOKEN: Final = "relay-token"
 """The authentication method that lets a client refresh its JSON Web Token without reconnecting."""
 BRIDGE_STATE: Final = "$SYS/broker/connection/"
@@ -45,7 +45,7 @@ class ConnectResult:
         assigned: The client ID that relay assigned, or "" if the client supplied its own.
     """
 
-    __slots__ = ("_options", "assigned", "connect", "keep_alive_s", "method", "question", "session_s")
+    __slots__ = ("_options", "assigned", "challenge", "connect", "keep_alive_s", "method", "session_s")
 
     def __init__(self, connect: Connect, options: Mqtt, unique: str) -> None:
         self.connect = connect
@@ -61,21 +61,21 @@ class ConnectResult:
         self.method: str = connect.properties.get(wire.METHOD, "")
         if self.method not in ("", TOKEN, scram.METHOD):
             raise MqttProtocolError(BAD_METHOD, f"the method {self.method!r} is unknown; use {TOKEN} or {scram.METHOD}")
-        self.question: AuthChallenge | None = None
-        wanted = FOR_EVER
+        self.challenge: AuthChallenge | None = None
+        requested_s = NEVER_EXPIRES
         if connect.level == V5:
-            wanted = connect.properties.get(wire.SESSION_EXPIRY, 0)
+            requested_s = connect.properties.get(wire.SESSION_EXPIRY, 0)
         elif connect.clean:
-            wanted = 0
-        self.session_s = self.capped(wanted)
+            requested_s = 0
+        self.session_s = self.capped(requested_s)
         self.keep_alive_s = connect.keep_alive_s
         longest = int(options.keep_alive_s_max)
         if connect.level == V5 and longest and not 0 < self.keep_alive_s <= longest:
             self.keep_alive_s = longest
 
-    def capped(self, wanted: int) -> float:
+    def capped(self, requested_s: int) -> float:
         """Limit a requested session expiry interval to the configured maximum, in seconds."""
-        return min(math.inf if wanted == FOR_EVER else wanted, self._options.session_s_max)
+        return min(math.inf if requested_s == NEVER_EXPIRES else requested_s, self._options.session_s_max)
 
     def login(self) -> Login:
         """Build the login.
@@ -108,7 +108,7 @@ class ConnectResult:
 
         Args:
             present: The Session Present flag.
-            answers: The prefix of the client's response topics (``MqttSessionState.answers``).
+            answers: The prefix of the client's response topics (``MqttSessionState.response_prefix``).
         """
         if self.connect.level != V5:
             return bytes((CONNACK, 2, present, 0))
@@ -116,19 +116,19 @@ class ConnectResult:
         outgoing: Properties = {wire.RECEIVE_MAX: options.receive_max, wire.PACKET_MAX: packet_bytes_max}
         if options.topic_aliases_max:
             outgoing[wire.ALIAS_MAX] = options.topic_aliases_max
-        wanted = self.connect.properties.get(wire.SESSION_EXPIRY, 0)
-        if wanted and self.session_s != wanted:
+        requested_s = self.connect.properties.get(wire.SESSION_EXPIRY, 0)
+        if requested_s and self.session_s != requested_s:
             outgoing[wire.SESSION_EXPIRY] = int(self.session_s)
         if self.keep_alive_s != self.connect.keep_alive_s:
             outgoing[wire.KEEP_ALIVE] = self.keep_alive_s
         if self.assigned:
             outgoing[wire.ASSIGNED_ID] = self.assigned
-        if answers and self.connect.properties.get(wire.WANTS_RESPONSES):
+        if answers and self.connect.properties.get(wire.REQUEST_RESPONSE_INFO):
             outgoing[wire.RESPONSES] = answers
         if self.method:
             outgoing[wire.METHOD] = self.method
-        if self.question is not None:
-            outgoing[wire.DATA] = self.question.welcome["data"].encode()
+        if self.challenge is not None:
+            outgoing[wire.DATA] = self.challenge.welcome["data"].encode()
         return wire.packet(CONNACK, bytes((present, 0)), wire.properties(outgoing))
 
 
@@ -141,8 +141,8 @@ class PreConnackBuffer:
     gate: Any = None
     session: Any = None
 
-    def __init__(self, line: DialectOutput) -> None:
-        self._line = line
+    def __init__(self, output: DialectOutput) -> None:
+        self._output = output
         self.frames: list[bytes] = []
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
@@ -164,11 +164,11 @@ class PreConnackBuffer:
 
     def disconnect(self, reason: int, text: str) -> None:
         """Close the connection."""
-        self._line.disconnect(reason, text)
+        self._output.disconnect(reason, text)
 
     def rejected(self, error: RelayError, kind: int, name: str = "") -> None:
         """Record a rejected packet."""
-        self._line.rejected(error, kind, name)
+        self._output.rejected(error, kind, name)
 
 
 def text_or_none(data: bytes) -> str:

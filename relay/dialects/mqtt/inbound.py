@@ -25,7 +25,15 @@ from relay.dialects.length_prefixed import error_text
 from relay.dialects.mqtt import codec as wire
 from relay.dialects.mqtt import codes
 from relay.dialects.mqtt.calls import RequestResponse
-from relay.dialects.mqtt.codes import BAD_ALIAS, BAD_TOPIC, FAILURES_FROM, GOOD, NO_SUCH_ID, PROTOCOL, MqttProtocolError
+from relay.dialects.mqtt.codes import (
+    BAD_ALIAS,
+    BAD_TOPIC,
+    FAILURES_FROM,
+    NO_SUCH_ID,
+    PROTOCOL,
+    SUCCESS,
+    MqttProtocolError,
+)
 from relay.dialects.mqtt.packets import PUBACK, PUBCOMP, PUBLISH, PUBREC, V5, Publish
 from relay.dialects.mqtt.payload import codec_of, fields_of
 from relay.dialects.mqtt.topics import TOPICS_KNOWN_MAX, name_of
@@ -49,13 +57,13 @@ CHANNELS_BY_TOPIC: Final[dict[bytes, str]] = {}
 class InboundPublishes:
     """Processes one client's publications. ``reasons`` is True if rejections should include a reason string."""
 
-    __slots__ = ("_aliases", "_asked", "_options", "_quick", "_reasons", "calls", "level", "line", "session_state")
+    __slots__ = ("_aliases", "_asked", "_options", "_quick", "_reasons", "calls", "level", "output", "session_state")
 
     def __init__(
-        self, session_state: MqttSessionState, line: DialectOutput, level: int, options: Mqtt, reasons: bool
+        self, session_state: MqttSessionState, output: DialectOutput, level: int, options: Mqtt, reasons: bool
     ) -> None:
         self.session_state = session_state
-        self.line = line
+        self.output = output
         self.level = level
         self._reasons = reasons
         self._options = options
@@ -97,7 +105,7 @@ class InboundPublishes:
         codec = kinds.TEXT
         if not payload.isascii() or payload[:1] in MAYBE_JSON or 0 in payload:
             codec = codec_of(payload, wire.NONE)
-        return Message(kinds.PUBLISH, name, payload, codec, flags, self._ask(1, id_) if id_ else 0)
+        return Message(kinds.PUBLISH, name, payload, codec, flags, self._add_pending(1, id_) if id_ else 0)
 
     def publish(self, packet: Publish) -> Message | None:
         """Convert a PUBLISH to a message for the core, or None if there is nothing to forward.
@@ -107,23 +115,23 @@ class InboundPublishes:
         properties = packet.properties
         topic = self._topic(packet) if wire.ALIAS in properties else packet.topic
         qos = packet.qos
-        if qos == 2 and packet.id in self.session_state.taken:
-            self._again(packet.id)
+        if qos == 2 and packet.id in self.session_state.inbound_qos2:
+            self._handle_duplicate(packet.id)
             return None
         try:
             if topic.count("/") >= self._options.levels_max:
                 raise BadName(f"the topic has more than {self._options.levels_max} levels (mqtt.levels_max)")
             name = name_of(topic)
-            if properties and self.calls.wanted(name, properties):
+            if properties and self.calls.is_call(name, properties):
                 return self._call(name, packet)
             if topic.count("/") < QUICK_LEVELS:
                 if len(CHANNELS_BY_TOPIC) >= TOPICS_KNOWN_MAX:
                     CHANNELS_BY_TOPIC.clear()
                 CHANNELS_BY_TOPIC[topic.encode()] = name
         except RelayError as error:
-            self.line.rejected(error, kinds.PUBLISH, topic)
+            self.output.rejected(error, kinds.PUBLISH, topic)
             if qos:
-                seq = self._ask(qos, packet.id)
+                seq = self._add_pending(qos, packet.id)
                 self._settle(seq, codes.DENIED if isinstance(error, Denied) else BAD_TOPIC, str(error))
             return None
         payload = packet.payload
@@ -137,29 +145,29 @@ class InboundPublishes:
             key = self.session_state.publish_keys.key_for(packet.id, name, payload)
             if key:
                 fields[kinds.IDEMPOTENCY_KEY] = key
-        return Message(kinds.PUBLISH, name, payload, codec, flags, self._ask(qos, packet.id), fields)
+        return Message(kinds.PUBLISH, name, payload, codec, flags, self._add_pending(qos, packet.id), fields)
 
     def expect_reply(self, id_: int) -> int:
         """Register a QoS 1 publication that the C fast path has delivered. Return the ``seq`` for its reply."""
-        return self._ask(1, id_)
+        return self._add_pending(1, id_)
 
     def _call(self, name: str, packet: Publish) -> Message:
         """Convert a PUBLISH to a call and acknowledge it immediately. The response reports the outcome."""
         codec = codec_of(packet.payload, packet.properties, self._options.guess_payload)
-        asked = self.calls.ask(self.session_state.asked + 1, name, packet.payload, codec, packet.properties)
+        call = self.calls.start_call(self.session_state.asked + 1, name, packet.payload, codec, packet.properties)
         self.session_state.asked += 1
         if packet.qos:
-            self._settle(self._ask(packet.qos, packet.id), GOOD)
-        return asked
+            self._settle(self._add_pending(packet.qos, packet.id), SUCCESS)
+        return call
 
     def answered(self, reply: Message) -> bool:
         """Handle the core's response to a publication. Return False if ``reply`` belongs to another request."""
         seq = reply.seq
         if seq not in self._asked:
             # Sent on an earlier connection. The client will resend it, and gets the acknowledgement then.
-            for id_, asked in self.session_state.taken.items():
-                if asked == seq:
-                    self._took(id_, reply.kind != kinds.ERROR)
+            for id_, pending_seq in self.session_state.inbound_qos2.items():
+                if pending_seq == seq:
+                    self._record_qos2_result(id_, reply.kind != kinds.ERROR)
                     return True
             return False
         if reply.kind == kinds.ERROR:
@@ -169,24 +177,24 @@ class InboundPublishes:
             code = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
             self._settle(seq, code, reply.body.decode(errors="replace") if reply.codec == kinds.TEXT else "")
         else:
-            self._settle(seq, codes.NOBODY if reply.get(kinds.REACHED, 1) == 0 else GOOD)
+            self._settle(seq, codes.NO_SUBSCRIBERS if reply.get(kinds.REACHED, 1) == 0 else SUCCESS)
         return True
 
     def release(self, id_: int) -> None:
         """Handle PUBREL, after which the client will not resend the message."""
-        known = self.session_state.taken.pop(id_, None) is not None
+        known = self.session_state.inbound_qos2.pop(id_, None) is not None
         if known:
             self.session_state.publish_keys.released(id_)
-        self.line.changed()
-        self.line.write(_ack(PUBCOMP, id_, GOOD if known or self.level != V5 else NO_SUCH_ID))
+        self.output.changed()
+        self.output.write(_ack(PUBCOMP, id_, SUCCESS if known or self.level != V5 else NO_SUCH_ID))
 
     def _topic(self, packet: Publish) -> str:
         """Resolve or define the packet's topic alias."""
         alias = packet.properties[wire.ALIAS]
-        most = self._options.topic_aliases_max
-        if alias > most:
+        limit = self._options.topic_aliases_max
+        if alias > limit:
             raise MqttProtocolError(
-                BAD_ALIAS, f"topic alias {alias}; at most {most} is allowed (mqtt.topic_aliases_max)"
+                BAD_ALIAS, f"topic alias {alias}; at most {limit} is allowed (mqtt.topic_aliases_max)"
             )
         if packet.topic:
             self._aliases[alias] = packet.topic
@@ -194,19 +202,19 @@ class InboundPublishes:
             raise MqttProtocolError(PROTOCOL, f"topic alias {alias} has no topic on this connection")
         return self._aliases[alias]
 
-    def _ask(self, qos: int, id_: int) -> int:
+    def _add_pending(self, qos: int, id_: int) -> int:
         self.session_state.asked += 1
         seq = self.session_state.asked
         self._asked[seq] = (qos, id_, None)
         if qos == 2:
-            self.session_state.taken[id_] = seq
+            self.session_state.inbound_qos2[id_] = seq
         return seq
 
-    def _again(self, id_: int) -> None:
+    def _handle_duplicate(self, id_: int) -> None:
         """Handle a duplicate of a QoS 2 message."""
-        seq = self.session_state.taken[id_]
+        seq = self.session_state.inbound_qos2[id_]
         if not seq:
-            self.line.write(_ack(PUBREC, id_, GOOD))
+            self.output.write(_ack(PUBREC, id_, SUCCESS))
         elif seq not in self._asked:
             self._asked[seq] = (2, id_, None)  # Sent on an earlier connection, and still pending in the core.
 
@@ -217,40 +225,40 @@ class InboundPublishes:
         """
         qos, id_, _ = self._asked[seq]
         if qos == 2:
-            self._took(id_, False)
+            self._record_qos2_result(id_, False)
         reason = kinds.RATE if error.get(kinds.ERROR_CODE) == RateExceeded.code else kinds.UNAVAILABLE
-        self.line.disconnect(reason, f"the client must resend a publication: {error_text(error)}")
+        self.output.disconnect(reason, f"the client must resend a publication: {error_text(error)}")
 
-    def _took(self, id_: int, accepted: bool) -> None:
-        self.line.changed()
+    def _record_qos2_result(self, id_: int, accepted: bool) -> None:
+        self.output.changed()
         if accepted:
-            self.session_state.taken[id_] = 0
+            self.session_state.inbound_qos2[id_] = 0
         else:
-            self.session_state.taken.pop(id_, None)
+            self.session_state.inbound_qos2.pop(id_, None)
 
     def _settle(self, seq: int, code: int, text: str = "") -> None:
         """Acknowledge request ``seq`` as soon as all earlier requests have been acknowledged."""
         qos, id_, _ = self._asked[seq]
         if qos == 2:
             accepted = code < FAILURES_FROM or self.level != V5
-            self._took(id_, accepted)
+            self._record_qos2_result(id_, accepted)
             if not accepted:
                 self.session_state.publish_keys.released(id_)  # No PUBREL follows a failure.
         if self.level != V5:
-            code = GOOD  # MQTT 3.1.1 has no rejections, and the client would resend forever.
+            code = SUCCESS  # MQTT 3.1.1 has no rejections, and the client would resend forever.
         ack = _ack(PUBACK if qos == 1 else PUBREC, id_, code, text if self._reasons else "")
         if next(iter(self._asked)) != seq:
             self._asked[seq] = (qos, id_, ack)
             return
         # Fast path: usually no other acknowledgement is pending.
         del self._asked[seq]
-        self.line.write(ack)
+        self.output.write(ack)
         while self._asked:
             seq, (_, _, waiting) = next(iter(self._asked.items()))
             if waiting is None:
                 return
             del self._asked[seq]
-            self.line.write(waiting)
+            self.output.write(waiting)
 
 
 def _ack(kind: int, id_: int, code: int, text: str = "") -> bytes:

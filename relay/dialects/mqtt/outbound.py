@@ -49,19 +49,19 @@ class OutboundPublishes:
         welcome: The welcome from the core.
     """
 
-    __slots__ = ("_wall", "bytes_max", "counts", "level", "line", "session_state", "welcome")
+    __slots__ = ("_wall", "bytes_max", "counts", "level", "output", "session_state", "welcome")
 
     def __init__(
         self,
         session_state: MqttSessionState,
-        line: DialectOutput,
+        output: DialectOutput,
         level: int,
         bytes_max: int,
         wall: Callable[[], float],
     ) -> None:
         self._wall = wall
         self.session_state = session_state
-        self.line = line
+        self.output = output
         self.level = level
         self.bytes_max = bytes_max
         self.counts = False
@@ -92,11 +92,11 @@ class OutboundPublishes:
             return
         if qos:
             waiting = (encoded, PUBLISH | qos << 1 | retain, numbers)
-            number, again = session_state.window.number(waiting, len(message.body), flags & PACED != 0)
+            number, dup = session_state.window.number(waiting, len(message.body), flags & PACED != 0)
             if number:
-                self._numbered(number, again, waiting, flags & PACED)
+                self._numbered(number, dup, waiting, flags & PACED)
             elif session_state.window.full:
-                self.line.disconnect(kinds.SLOW_CONSUMER, BACKLOG_FULL)
+                self.output.disconnect(kinds.SLOW_CONSUMER, BACKLOG_FULL)
         elif not self.counts or session_state.window.unnumbered():
             if encoded.name and grant is not None and not grant.qos and self._as_others(grant):
                 session_state.subscriptions.ready[message.name] = self.level  # Later events bypass this method.
@@ -134,22 +134,22 @@ class OutboundPublishes:
         else:
             frame = encoded.frame(self.level)
         if len(frame) <= self.bytes_max:
-            self.line.write(frame, b"", key, flags)
+            self.output.write(frame, b"", key, flags)
         else:
             self._too_large(encoded)
 
     def _too_large(self, encoded: EncodedPublish) -> None:
         error = LimitExceeded(f"a message was dropped, because the client accepts at most {self.bytes_max} bytes")
-        self.line.rejected(error, kinds.EVENT, encoded.message.name)
+        self.output.rejected(error, kinds.EVENT, encoded.message.name)
 
-    def _numbered(self, number: int, again: bool, waiting: Waiting, flags: int) -> None:
+    def _numbered(self, number: int, dup: bool, waiting: Waiting, flags: int) -> None:
         """Send with QoS 1 or 2, or resend PUBREL if the client has already sent PUBREC."""
         encoded, first, numbers = waiting
         exact = self.session_state.exact
         left_s = self._left_s(encoded) if encoded.ends_ms else None
-        if again:
+        if dup:
             if exact.get(number):
-                self.line.write(b"\x62\x02" + number.to_bytes(2))
+                self.output.write(b"\x62\x02" + number.to_bytes(2))
                 return
             # Keep the original QoS, even if the subscription has changed since.
             first = first & ~QOS | (0x04 if number in exact else 0x02) | DUP
@@ -158,7 +158,7 @@ class OutboundPublishes:
         tail = encoded.tail(self.level, numbers, left_s)
         size = len(encoded.topic) + 2 + len(tail)
         too_large = size + HEAD_BYTES_MAX > self.bytes_max
-        if too_large or (left_s == 0 and not again):
+        if too_large or (left_s == 0 and not dup):
             if too_large:
                 self._too_large(encoded)
             self._done(number)
@@ -167,7 +167,7 @@ class OutboundPublishes:
         if message.fields is not None and kinds.GROUP in message.fields and not first & 0x04:
             self.session_state.shared[number] = message
         head = bytes((first,)) + codec.length(size) + encoded.topic + number.to_bytes(2)
-        self.line.write(head, tail, None, flags)
+        self.output.write(head, tail, None, flags)
 
     def _left_s(self, encoded: EncodedPublish) -> int | None:
         """Return the whole seconds until the message expires: 0 if it has expired, or None if it never does."""
@@ -175,19 +175,19 @@ class OutboundPublishes:
 
     def acknowledged(self, kind: int, number: int, code: int = 0) -> None:
         """Handle PUBACK, PUBREC or PUBCOMP."""
-        self.line.changed()
+        self.output.changed()
         if kind == PUBREC and code < FAILURES_FROM:
             if number in self.session_state.exact:
                 self.session_state.exact[number] = True
-                self.line.write(b"\x62\x02" + number.to_bytes(2))
+                self.output.write(b"\x62\x02" + number.to_bytes(2))
             elif self.level == V5:
-                self.line.write(b"\x62\x03" + number.to_bytes(2) + bytes((NO_SUCH_ID,)))
+                self.output.write(b"\x62\x03" + number.to_bytes(2) + bytes((NO_SUCH_ID,)))
             else:
-                self.line.write(b"\x62\x02" + number.to_bytes(2))
+                self.output.write(b"\x62\x02" + number.to_bytes(2))
             return
         self._done(number)
-        for next_number, again, waiting in self.session_state.window.released():
-            self._numbered(next_number, again, waiting, PACED)
+        for next_number, dup, waiting in self.session_state.window.released():
+            self._numbered(next_number, dup, waiting, PACED)
 
     def unfinished(self) -> Iterator[Message]:
         """Yield the undelivered messages of shared subscriptions, so that another subscriber can get them.

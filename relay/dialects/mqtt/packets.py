@@ -80,13 +80,13 @@ class Connect(msgspec.Struct, frozen=True):
 
 
 class Publish(msgspec.Struct, gc=False):
-    """A PUBLISH packet. ``id`` is 0 for QoS 0, and ``again`` is the DUP flag."""
+    """A PUBLISH packet. ``id`` is 0 for QoS 0, and ``dup`` is the DUP flag."""
 
     topic: str
     payload: bytes
     qos: int
     retain: bool
-    again: bool
+    dup: bool
     id: int
     properties: Properties
 
@@ -202,28 +202,28 @@ def _filter(body: Reader) -> str:
 
 def _connect(first: int, body: Reader, level: int) -> Connect:
     name, number = body.text(), body.number(1)
-    spoken, bridge = NAMES.get((name, number & ~BRIDGE)), bool(number & BRIDGE)
-    if spoken is None or (bridge and spoken == V5):
+    protocol_level, bridge = NAMES.get((name, number & ~BRIDGE)), bool(number & BRIDGE)
+    if protocol_level is None or (bridge and protocol_level == V5):
         raise UnsupportedVersion(number) if name == "MQTT" else MqttProtocolError(None, f"{name!r} is not supported")
     flags = body.number(1)
     has_will, qos = flags & 0x04, flags >> 3 & 3
-    if flags & 0x01 or qos == 3 or (not has_will and flags & 0x38) or (spoken == V3 and flags & 0xC0 == 0x40):
+    if flags & 0x01 or qos == 3 or (not has_will and flags & 0x38) or (protocol_level == V3 and flags & 0xC0 == 0x40):
         raise MqttProtocolError(MALFORMED, f"CONNECT with the flags {flags:#04x}")
     keep_alive_s = body.number(2)
-    properties = body.properties("C") if spoken == V5 else NONE
+    properties = body.properties("C") if protocol_level == V5 else NONE
     if codec.DATA in properties and codec.METHOD not in properties:
         raise MqttProtocolError(PROTOCOL, "authentication data without a method")
     client = body.text()
     will = None
     if has_will:
-        of_will = body.properties("W") if spoken == V5 else NONE
+        of_will = body.properties("W") if protocol_level == V5 else NONE
         topic = body.text()
         if not topic or "+" in topic or "#" in topic:
             raise MqttProtocolError(BAD_TOPIC, f"{topic!r} is not a valid topic for the will")
         will = Will(topic, body.binary(), qos, bool(flags & 0x20), of_will)
     user = body.text() if flags & 0x80 else ""
     password = body.binary() if flags & 0x40 else None
-    return Connect(spoken, bool(flags & 0x02), keep_alive_s, client, will, user, password, properties, bridge)
+    return Connect(protocol_level, bool(flags & 0x02), keep_alive_s, client, will, user, password, properties, bridge)
 
 
 def _ack(first: int, body: Reader, level: int) -> Ack:
@@ -278,10 +278,10 @@ def _auth(first: int, body: Reader, level: int) -> Auth:
     return Auth(*_coded(body, "X"))
 
 
-def _coded(body: Reader, where: str) -> tuple[int, Properties]:
+def _coded(body: Reader, packet_name: str) -> tuple[int, Properties]:
     """Read an optional reason code, followed by optional properties."""
     code = body.number(1) if body.at < body.end else 0
-    return code, body.properties(where) if body.at < body.end else NONE
+    return code, body.properties(packet_name) if body.at < body.end else NONE
 
 
 _READERS: Final[dict[int, Callable[[int, Reader, int], Packet]]] = {

@@ -101,9 +101,9 @@ def properties_of(metadata: dict[str, str]) -> Properties:
     Other clients may set metadata values that are not valid in MQTT. Such values are dropped.
     """
     found: Properties = {}
-    form = metadata.get(FORMAT)
-    if form in ("0", "1"):
-        found[codec.PAYLOAD_FORMAT] = int(form)
+    payload_format = metadata.get(FORMAT)
+    if payload_format in ("0", "1"):
+        found[codec.PAYLOAD_FORMAT] = int(payload_format)
     for key, number in TEXTS.items():
         if key in metadata:
             found[number] = metadata[key]

@@ -89,7 +89,7 @@ class MqttProtocol(DialectProtocol):
         self._session_state = MqttSessionState()
         self.ready = self._session_state.subscriptions.ready
         self._will: tuple[float, Message] | None = None
-        self._has_proof = False
+        self._has_credentials = False
         self._reasons = False
         """Whether rejections include a reason string."""
         # Set when CONNECT arrives.
@@ -155,7 +155,7 @@ class MqttProtocol(DialectProtocol):
         self.level = packet.level
         properties = packet.properties
         bytes_max = properties.get(codec.PACKET_MAX, PACKET_BYTES_MAX)
-        self._has_proof = packet.password is not None or codec.METHOD in properties
+        self._has_credentials = packet.password is not None or codec.METHOD in properties
         self._reasons = bool(properties.get(codec.PROBLEMS, 1)) and bytes_max >= REASONS_FIT
         unique = f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
         negotiated = self._negotiated = ConnectResult(packet, self._options, unique)
@@ -175,8 +175,8 @@ class MqttProtocol(DialectProtocol):
         window.under_way_max, window.waiting_max = in_flight_max, self._options.waiting_max
         window.waiting_bytes_max = self._options.waiting_bytes_max
         window.in_flight_bytes_max = self._options.in_flight_bytes_max
-        if properties.get(codec.WANTS_RESPONSES):
-            self._session_state.answers = f"{ANSWERS}{self.setting.random_bytes(ID_BYTES).hex()}/"
+        if properties.get(codec.REQUEST_RESPONSE_INFO):
+            self._session_state.response_prefix = f"{ANSWERS}{self.setting.random_bytes(ID_BYTES).hex()}/"
         early = PreConnackBuffer(self.line)
         self._inbound = InboundPublishes(self._session_state, early, self.level, self._options, self._reasons)
         self._outbound = OutboundPublishes(self._session_state, early, self.level, bytes_max, self.setting.wall)
@@ -194,21 +194,21 @@ class MqttProtocol(DialectProtocol):
         return NOTHING
 
     def _ping(self, packet: Ping) -> Iterable[Message]:
-        self._inbound.line.write(b"\xd0\0")
+        self._inbound.output.write(b"\xd0\0")
         return NOTHING
 
     def _disconnect(self, packet: Disconnect) -> Iterable[Message]:
-        wanted = packet.properties.get(codec.SESSION_EXPIRY)
-        if wanted is not None:
-            if wanted and not self.window_s:
+        expiry_s = packet.properties.get(codec.SESSION_EXPIRY)
+        if expiry_s is not None:
+            if expiry_s and not self.window_s:
                 raise MqttProtocolError(PROTOCOL, "DISCONNECT cannot prolong a session that ends with its connection")
-            self.window_s = self._negotiated.capped(wanted)
+            self.window_s = self._negotiated.capped(expiry_s)
         if packet.code != WITH_WILL:
             self._will = None
         self.state = CLOSED
         yield write(kinds.GOODBYE, Goodbye(kinds.NORMAL, reconnect=bool(self.window_s)))
 
-    def _second(self, packet: Connect) -> Iterable[Message]:
+    def _reject_second_connect(self, packet: Connect) -> Iterable[Message]:
         raise MqttProtocolError(PROTOCOL, "CONNECT may be sent only once")
 
     def _auth(self, packet: Auth) -> Iterable[Message]:
@@ -221,7 +221,7 @@ class MqttProtocol(DialectProtocol):
             if packet.code != codes.CONTINUE or not self.line.answered(data):
                 raise MqttProtocolError(PROTOCOL, "AUTH is not expected now")
             return NOTHING
-        if packet.code != codes.AGAIN or method != TOKEN:
+        if packet.code != codes.REAUTHENTICATE or method != TOKEN:
             raise MqttProtocolError(codes.BAD_METHOD, f"only the method {TOKEN} supports a new authentication")
         return self._requests.refresh(data)
 
@@ -246,18 +246,20 @@ class MqttProtocol(DialectProtocol):
             self._send_close(read_body(message, Goodbye))
 
     def challenge(self, question: AuthChallenge) -> None:
-        self._negotiated.question = question
+        self._negotiated.challenge = question
         outgoing = {codec.METHOD: question.method, codec.DATA: question.extra["data"].encode()}
         self.line.write(codec.packet(AUTH, bytes((codes.CONTINUE,)), codec.properties(outgoing)))
 
     def _welcome(self, welcome: Welcome) -> None:
         self.state = OPEN
         self._outbound.welcome = welcome
-        self.line.write(self._negotiated.accepted(welcome.resumed, self.frame_bytes_max, self._session_state.answers))
-        early = self._inbound.line
+        self.line.write(
+            self._negotiated.accepted(welcome.resumed, self.frame_bytes_max, self._session_state.response_prefix)
+        )
+        early = self._inbound.output
         assert isinstance(early, PreConnackBuffer)
         for part in (self._inbound, self._outbound, self._requests):
-            part.line = self.line
+            part.output = self.line
         for frame in early.frames:
             self.line.write(frame)
 
@@ -281,7 +283,7 @@ class MqttProtocol(DialectProtocol):
             return
         if self.refused is not None and not self.refused.temporary:
             reason = codes.OF_ERRORS.get(self.refused.code, reason)
-            if isinstance(self.refused, Unauthenticated) and self._has_proof:
+            if isinstance(self.refused, Unauthenticated) and self._has_credentials:
                 reason = codes.BAD_LOGIN
         old = codes.old_refusal(reason)
         if self.level == V5:
@@ -345,6 +347,6 @@ _HANDLERS: Final[dict[type, Callable[[MqttProtocol, Any], Iterable[Message]]]] =
     Subscribe: lambda mqtt, packet: mqtt._requests.subscribe(packet, mqtt.identity),
     Unsubscribe: lambda mqtt, packet: mqtt._requests.unsubscribe(packet),
     Disconnect: MqttProtocol._disconnect,
-    Connect: MqttProtocol._second,
+    Connect: MqttProtocol._reject_second_connect,
     Auth: MqttProtocol._auth,
 }

@@ -52,13 +52,13 @@ class PendingRequest(msgspec.Struct, frozen=True):
     Attributes:
         name: The channel or pattern.
         answer: The acknowledgement that the request contributes to.
-        place: The index of its reason code in that acknowledgement.
+        code_index: The index of its reason code in that acknowledgement.
         filter: The topic filter that is rejected if this request fails, or "" if a failure affects no filter.
     """
 
     name: str
     answer: PendingAck
-    place: int = 0
+    code_index: int = 0
     filter: str = ""
     last: bool = False
     """Whether to send retained messages."""
@@ -75,30 +75,30 @@ class SubscribeHandler:
     """
 
     __slots__ = (
-        "_asked",
         "_bridge",
         "_options",
+        "_pending",
         "_refreshing",
         "_subscriptions_max",
         "level",
-        "line",
+        "output",
         "refusal",
         "session_state",
     )  # fmt: skip
 
     def __init__(
-        self, session_state: MqttSessionState, line: DialectOutput, level: int, options: Mqtt, subscriptions_max: int,
+        self, session_state: MqttSessionState, output: DialectOutput, level: int, options: Mqtt, subscriptions_max: int,
         bridge: bool = False,
     ) -> None:  # fmt: skip
         self._bridge = bridge
         self._subscriptions_max = subscriptions_max
         self.session_state = session_state
-        self.line = line
+        self.output = output
         self.level = level
         self._options = options
         self._refreshing = 0
         self.refusal = ""
-        self._asked: dict[int, PendingRequest] = {}
+        self._pending: dict[int, PendingRequest] = {}
         """The requests that an acknowledgement is waiting for, by sequence number."""
 
     def subscribe(self, packet: Subscribe, identity: Any) -> Iterator[Message]:
@@ -106,30 +106,30 @@ class SubscribeHandler:
 
         ``identity`` is the client's identity, or None if it has not been authenticated yet.
         """
-        self.line.changed()
+        self.output.changed()
         answer = PendingAck(SUBACK, packet.id)
-        wanted = list(self._wanted(packet, answer, identity))
-        answer.missing = sum(bool(each.filter) for each in wanted)
+        requests = list(self._subscribe_requests(packet, answer, identity))
+        answer.missing = sum(bool(each.filter) for each in requests)
         if not answer.missing:
             self._send_ack(answer)
-        for each in wanted:
-            if each.filter or answer.codes[each.place] < REFUSED:
+        for each in requests:
+            if each.filter or answer.codes[each.code_index] < REFUSED:
                 body = WITH_LAST if each.last else b""
                 if packet.token:
                     body = msgspec.json.encode({"retained": each.last, "token": packet.token})
                 yield self._request(kinds.SUBSCRIBE, each, bool(each.filter), body)
 
-    def _wanted(self, packet: Subscribe, answer: PendingAck, identity: Any) -> Iterator[PendingRequest]:
+    def _subscribe_requests(self, packet: Subscribe, answer: PendingAck, identity: Any) -> Iterator[PendingRequest]:
         """Record the packet's subscriptions, and yield a request for each relay pattern that they map to.
 
         A topic filter can map to two patterns. For example, ``a/#`` maps to ``a.**`` and ``a``. Only the first pattern
         decides whether the subscription succeeds, so ``a/#`` is accepted even if access to ``a`` is denied.
         """
-        for place, request in enumerate(packet.requests):
+        for index, request in enumerate(packet.requests):
             try:
                 found = self._filter(request.filter)
             except RelayError as error:
-                self.line.rejected(error, kinds.SUBSCRIBE, request.filter)
+                self.output.rejected(error, kinds.SUBSCRIBE, request.filter)
                 bad = isinstance(error, BadName)
                 answer.codes.append(codes.BAD_FILTER if bad else codes.OF_ERRORS.get(error.code, codes.UNSPECIFIED))
                 continue
@@ -140,19 +140,19 @@ class SubscribeHandler:
             if identity is not None and not packet.token:
                 found = _readable_part(found, identity)
             answer.codes.append(request.qos)
-            last = self._wants_last(request, found)
+            last = self._should_send_retained(request, found)
             self.session_state.subscriptions.add(MqttSubscription(found, request, packet.number))
-            for name in found.asks:
-                yield PendingRequest(name, answer, place, request.filter if name is found.asks[0] else "", last)
+            for name in found.core_names:
+                yield PendingRequest(name, answer, index, request.filter if name is found.core_names[0] else "", last)
 
     def unsubscribe(self, packet: Unsubscribe) -> Iterator[Message]:
         """Yield the requests for an UNSUBSCRIBE packet."""
-        self.line.changed()
+        self.output.changed()
         answer = PendingAck(UNSUBACK, packet.id)
         unwanted: list[str] = []
         for text in packet.filters:
             names = self.session_state.subscriptions.remove(text)
-            answer.codes.append(codes.NO_SUBSCRIPTION if names is None else codes.GOOD)
+            answer.codes.append(codes.NO_SUBSCRIPTION if names is None else codes.SUCCESS)
             unwanted += names or ()
         answer.missing = len(unwanted)
         if not unwanted:
@@ -171,29 +171,29 @@ class SubscribeHandler:
         if reply.seq == self._refreshing:
             self._refreshed(reply)
             return
-        asked = self._asked.pop(reply.seq, None)
-        if asked is None:
+        pending = self._pending.pop(reply.seq, None)
+        if pending is None:
             return
-        answer = asked.answer
-        if reply.kind == kinds.ERROR and asked.filter:
-            answer.codes[asked.place] = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
-            self.session_state.subscriptions.remove(asked.filter)
+        answer = pending.answer
+        if reply.kind == kinds.ERROR and pending.filter:
+            answer.codes[pending.code_index] = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
+            self.session_state.subscriptions.remove(pending.filter)
         answer.missing -= 1
         if not answer.missing:
             self._send_ack(answer)
 
     def _refreshed(self, reply: Message) -> None:
         if reply.kind != kinds.ERROR:
-            self.line.write(codec.packet(AUTH, b"\0", codec.properties({codec.METHOD: TOKEN})))
+            self.output.write(codec.packet(AUTH, b"\0", codec.properties({codec.METHOD: TOKEN})))
             return
         self.refusal = reply.body.decode(errors="replace")
-        self.line.disconnect(kinds.UNAVAILABLE, f"the new token was rejected: {self.refusal}")
+        self.output.disconnect(kinds.UNAVAILABLE, f"the new token was rejected: {self.refusal}")
 
     def _filter(self, text: str) -> TopicFilter:
         """Parse and check a topic filter. Raises ``BadName``, ``Denied`` or ``LimitExceeded``."""
         if text.count("/") >= self._options.levels_max:
             raise BadName(f"the filter has more than {self._options.levels_max} levels (mqtt.levels_max)")
-        subscriptions, answers = self.session_state.subscriptions, self.session_state.answers
+        subscriptions, answers = self.session_state.subscriptions, self.session_state.response_prefix
         # The core enforces this limit too, but it counts all $SYS filters as one subscription.
         if len(subscriptions) >= self._subscriptions_max and text not in subscriptions:
             raise LimitExceeded(f"at most {self._subscriptions_max} subscriptions (limits.subscriptions_max)")
@@ -201,17 +201,17 @@ class SubscribeHandler:
             raise Denied("this response topic belongs to another client")
         return filter_of(text)
 
-    def _wants_last(self, request: SubscriptionRequest, wanted: TopicFilter) -> bool:
+    def _should_send_retained(self, request: SubscriptionRequest, topic_filter: TopicFilter) -> bool:
         """Return whether retained messages should be sent for this subscription."""
-        if wanted.shared or request.handling == 2:
+        if topic_filter.shared or request.handling == 2:
             return False
         return not request.handling or request.filter not in self.session_state.subscriptions
 
-    def _request(self, kind: int, about: PendingRequest, awaited: bool, body: bytes = b"") -> Message:
+    def _request(self, kind: int, pending: PendingRequest, awaited: bool, body: bytes = b"") -> Message:
         self.session_state.asked += 1
         if awaited:
-            self._asked[self.session_state.asked] = about
-        return Message(kind, about.name, body, kinds.JSON if body else kinds.RAW, 0, self.session_state.asked)
+            self._pending[self.session_state.asked] = pending
+        return Message(kind, pending.name, body, kinds.JSON if body else kinds.RAW, 0, self.session_state.asked)
 
     def _send_ack(self, answer: PendingAck) -> None:
         reason_codes = bytes(answer.codes)
@@ -219,18 +219,20 @@ class SubscribeHandler:
             reason_codes = b"\0" + reason_codes
         else:
             reason_codes = b"" if answer.first == UNSUBACK else bytes(min(code, REFUSED) for code in reason_codes)
-        self.line.write(codec.packet(answer.first, answer.id.to_bytes(2), reason_codes))
+        self.output.write(codec.packet(answer.first, answer.id.to_bytes(2), reason_codes))
 
 
-def _readable_part(wanted: TopicFilter, identity: Any) -> TopicFilter:
+def _readable_part(topic_filter: TopicFilter, identity: Any) -> TopicFilter:
     """Narrow a wildcard filter to the channels that the client may read, so that ``#`` works for every user.
 
     The core still authorizes each resulting pattern. If the client may read none of the matching channels, the filter
     is returned unchanged, and the core will deny it.
     """
-    if wanted.shared or wanted.asks[0].startswith(OWN):
-        return wanted
-    parts = identity.permissions.narrow("subscribe", wanted.asks)
-    if wanted.asks[0] in parts:
-        return wanted
-    return wanted.narrowed_to(tuple(each for each in parts if not (wanted.wild and each.startswith(HIDDEN))))
+    if topic_filter.shared or topic_filter.core_names[0].startswith(OWN):
+        return topic_filter
+    parts = identity.permissions.narrow("subscribe", topic_filter.core_names)
+    if topic_filter.core_names[0] in parts:
+        return topic_filter
+    return topic_filter.narrowed_to(
+        tuple(each for each in parts if not (topic_filter.wild and each.startswith(HIDDEN)))
+    )

@@ -38,7 +38,7 @@ def user_of(first: str) -> str:
 
 
 class ScramExchange:
-    """One SCRAM exchange. ``question`` is the server-first message.
+    """One SCRAM exchange. ``server_first`` is the server-first message.
 
     The constructor raises ``Unauthenticated`` if the client asks for channel binding.
     """
@@ -50,7 +50,7 @@ class ScramExchange:
         self._nonce = fields_of(self._bare).get("r", "") + nonce
         self._known = known
         salt = base64.b64encode(known.salt.encode()).decode()
-        self.question = f"r={self._nonce},s={salt},i={known.iterations}"
+        self.server_first = f"r={self._nonce},s={salt},i={known.iterations}"
 
     def answer(self, final: str) -> str | None:
         """Verify the client-final message. Return the server-final message, or None if the proof is wrong."""
@@ -60,13 +60,13 @@ class ScramExchange:
         if (fields.get("c"), fields.get("r")) != (header, self._nonce):
             return None
         stored, server = scram_keys(base64.b64decode(self._known.key))
-        text = f"{self._bare},{self.question},{without}".encode()
+        text = f"{self._bare},{self.server_first},{without}".encode()
         signature = hmac.digest(stored, text, "sha256")
         try:
-            given = base64.b64decode(proof, validate=True)
+            client_proof = base64.b64decode(proof, validate=True)
         except binascii.Error:
             return None
-        client = bytes(one ^ other for one, other in zip(signature, given, strict=False))
-        if len(given) != KEY_BYTES or not hmac.compare_digest(hashlib.sha256(client).digest(), stored):
+        client = bytes(one ^ other for one, other in zip(signature, client_proof, strict=False))
+        if len(client_proof) != KEY_BYTES or not hmac.compare_digest(hashlib.sha256(client).digest(), stored):
             return None
         return f"v={base64.b64encode(hmac.digest(server, text, 'sha256')).decode()}"

@@ -34,11 +34,11 @@ NARROWED: Final = "narrowed"
 ``KEYS`` names another optional part, which holds the state for generating the idempotency keys of QoS 2 messages
 (``PublishKeys``).
 """
-ASKED: Final = "asked"
+PENDING: Final = "asked"
 """The name of the part that holds pending requests. It is included only when the session migrates to another node."""
 
 _decode_subscriptions: Final = msgspec.msgpack.Decoder(list[tuple[SubscriptionRequest, int]]).decode
-_asked: Final = msgspec.msgpack.Decoder(tuple[int, dict[int, int]]).decode
+_decode_pending: Final = msgspec.msgpack.Decoder(tuple[int, dict[int, int]]).decode
 _keys: Final = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
 _narrowed: Final = msgspec.msgpack.Decoder(dict[str, tuple[str, ...]]).decode
 _packets: Final = msgspec.msgpack.Decoder(tuple[dict[int, bool], list[int]]).decode
@@ -50,23 +50,32 @@ class MqttSessionState:
     Attributes:
         window: Outgoing messages that await acknowledgement.
         exact: For each outgoing QoS 2 packet ID, whether the client has sent PUBREC.
-        taken: The packet IDs of incoming QoS 2 messages that await PUBREL. Each maps to the sequence number of the
-            request to the core, or to 0 once the core has answered.
+        inbound_qos2: The packet IDs of incoming QoS 2 messages that await PUBREL. Each maps to the sequence number of
+            the request to the core, or to 0 once the core has answered.
         asked: The sequence number of the most recent request to the core.
         shared: In-flight QoS 1 messages of shared subscriptions, by packet ID.
-        answers: The prefix of the response topics that only this client may subscribe to, or "".
+        response_prefix: The prefix of the response topics that only this client may subscribe to, or "".
     """
 
-    __slots__ = ("answers", "asked", "exact", "publish_keys", "shared", "subscriptions", "taken", "window")
+    __slots__ = (
+        "asked",
+        "exact",
+        "inbound_qos2",
+        "publish_keys",
+        "response_prefix",
+        "shared",
+        "subscriptions",
+        "window",
+    )
 
     def __init__(self) -> None:
         self.subscriptions = Subscriptions()
         self.window: InflightWindow[Waiting] = InflightWindow()
         self.exact: dict[int, bool] = {}
-        self.taken: dict[int, int] = {}
+        self.inbound_qos2: dict[int, int] = {}
         self.publish_keys = PublishKeys()
         self.asked = 0
-        self.answers = ""
+        self.response_prefix = ""
         self.shared: dict[int, Message] = {}
 
     @property
@@ -88,8 +97,8 @@ class MqttSessionState:
         The connection may have recorded subscriptions and incoming QoS 2 packets before the session was found.
         """
         self.subscriptions.join(others.subscriptions)
-        self.taken.update(others.taken)
-        self.answers = self.answers or others.answers
+        self.inbound_qos2.update(others.inbound_qos2)
+        self.response_prefix = self.response_prefix or others.response_prefix
 
     def expect(self, frames: int) -> None:
         """Allow a backlog of ``frames`` frames to be queued."""
@@ -98,21 +107,21 @@ class MqttSessionState:
     def skip(self, position: int) -> None:
         """Give up on the session frames up to ``position``, and count them as received."""
         self.window.skip(position)
-        knows = self.window.knows
-        self.exact = {number: released for number, released in self.exact.items() if knows(number)}
+        is_in_flight = self.window.is_in_flight
+        self.exact = {number: released for number, released in self.exact.items() if is_in_flight(number)}
 
     def dump(self) -> Mapping[str, bytes]:
         """Serialize the state for storage.
 
         Publications that the core has not answered are omitted. They were not acknowledged, so the client resends them.
         """
-        taken = [id_ for id_, asked in self.taken.items() if not asked]
+        inbound_ids = [id_ for id_, pending_seq in self.inbound_qos2.items() if not pending_seq]
         requests = [(each.request, each.number) for each in self.subscriptions]
-        narrowed = {each.filter.text: each.filter.asks for each in self.subscriptions if each.filter.narrowed}
+        narrowed = {each.filter.text: each.filter.core_names for each in self.subscriptions if each.filter.narrowed}
         parts = {
             **self.window.dump(),
             SUBSCRIPTIONS: msgspec.msgpack.encode(requests),
-            PACKETS: msgspec.msgpack.encode((self.exact, taken)),
+            PACKETS: msgspec.msgpack.encode((self.exact, inbound_ids)),
             KEYS: msgspec.msgpack.encode(self.publish_keys.dump()),
         }
         if narrowed:
@@ -121,7 +130,7 @@ class MqttSessionState:
 
     def hand_over(self) -> Mapping[str, bytes]:
         """Serialize the state for migration, including pending publications."""
-        return {**self.dump(), ASKED: msgspec.msgpack.encode((self.asked, self.taken))}
+        return {**self.dump(), PENDING: msgspec.msgpack.encode((self.asked, self.inbound_qos2))}
 
 
 def restored(parts: Mapping[str, bytes]) -> MqttSessionState:
@@ -134,8 +143,8 @@ def restored(parts: Mapping[str, bytes]) -> MqttSessionState:
         session_state.subscriptions.add(MqttSubscription(found, request, number))
     if KEYS in parts:
         session_state.publish_keys = PublishKeys(*_keys(parts[KEYS]))
-    session_state.exact, taken = _packets(parts[PACKETS])
-    session_state.taken = dict.fromkeys(taken, 0)
-    if ASKED in parts:
-        session_state.asked, session_state.taken = _asked(parts[ASKED])
+    session_state.exact, inbound_ids = _packets(parts[PACKETS])
+    session_state.inbound_qos2 = dict.fromkeys(inbound_ids, 0)
+    if PENDING in parts:
+        session_state.asked, session_state.inbound_qos2 = _decode_pending(parts[PENDING])
     return session_state

@@ -81,7 +81,7 @@ class Subscriptions:
     ``DialectProtocol.ready``). It is cleared together with the cache of delivery options.
     """
 
-    __slots__ = ("_asked", "_entries", "_exact", "_grants", "_patterns", "_used", "ready")
+    __slots__ = ("_by_core_name", "_entries", "_exact", "_grants", "_patterns", "_used", "ready")
 
     def __init__(self) -> None:
         self._entries: dict[str, MqttSubscription] = {}
@@ -89,7 +89,7 @@ class Subscriptions:
         self._patterns: PatternTable[MqttSubscription] | None = None
         self._used: dict[str, int] = {}
         """The number of subscriptions that use each of the core's names and patterns."""
-        self._asked: dict[str, MqttSubscription] = {}
+        self._by_core_name: dict[str, MqttSubscription] = {}
         """The most recent subscription for each of the core's names and patterns."""
         self._grants: dict[str, DeliveryOptions | None] = {}
         self.ready: dict[str, int] = {}
@@ -107,9 +107,9 @@ class Subscriptions:
         """Add a subscription, replacing any that has the same filter."""
         self._drop(entry.filter.text)
         self._entries[entry.filter.text] = entry
-        for name in entry.filter.asks:
+        for name in entry.filter.core_names:
             self._used[name] = self._used.get(name, 0) + 1
-            self._asked[name] = entry
+            self._by_core_name[name] = entry
         if entry.filter.shared:
             return
         if len(entry.filter.names) == 1 and not names.is_pattern(entry.filter.names[0]):
@@ -128,7 +128,7 @@ class Subscriptions:
             The core's names and patterns that are no longer needed, or None if there was no such subscription.
         """
         old = self._drop(text)
-        return None if old is None else [name for name in old.filter.asks if name not in self._used]
+        return None if old is None else [name for name in old.filter.core_names if name not in self._used]
 
     def join(self, others: Subscriptions) -> None:
         """Add all subscriptions from ``others``."""
@@ -152,22 +152,24 @@ class Subscriptions:
         grant = self._grants[name] = grant_of(found)
         return grant
 
-    def grant_for(self, asked_by: str, name: str) -> DeliveryOptions | None:
+    def grant_for(self, core_name: str, name: str) -> DeliveryOptions | None:
         """Return the delivery options for a retained message or a message of a shared subscription.
 
         Unlike other messages, such a message belongs to a single subscription.
 
         Args:
-            asked_by: The core's name or pattern for that subscription.
+            core_name: The core's name or pattern for that subscription.
             name: The message's channel.
         """
-        if asked_by == SYSTEM:
+        if core_name == SYSTEM:
             return self.grant(name)  # One core subscription covers all $SYS filters.
-        entry = self._asked.get(asked_by)
+        entry = self._by_core_name.get(core_name)
         if entry is None or (entry.filter.wild and name.startswith(HIDDEN)):
             return None
-        asks = entry.filter.asks
-        if entry.filter.narrowed and any(names.matches(each, name) for each in asks[: asks.index(asked_by)]):
+        core_names = entry.filter.core_names
+        if entry.filter.narrowed and any(
+            names.matches(each, name) for each in core_names[: core_names.index(core_name)]
+        ):
             return None  # The parts of a narrowed filter may overlap, and an earlier one delivers this message.
         return grant_of([entry])
 
@@ -179,12 +181,12 @@ class Subscriptions:
         old = self._entries.pop(text, None)
         if old is None:
             return None
-        for name in old.filter.asks:
+        for name in old.filter.core_names:
             self._used[name] -= 1
             if not self._used[name]:
                 del self._used[name]
-            if self._asked.get(name) is old:
-                del self._asked[name]
+            if self._by_core_name.get(name) is old:
+                del self._by_core_name[name]
         for name in () if old.filter.shared else old.filter.names:
             if self._exact.get(name) is old:
                 del self._exact[name]

@@ -55,20 +55,21 @@ class TopicFilter(msgspec.Struct, frozen=True):
 
     Attributes:
         names: The filter translated to relay patterns. For example, ``a/#`` becomes ``a.**`` and ``a``.
-        asks: The names that relay subscribes to for this filter. Those of a shared subscription start with ``$group``.
+        core_names: The names that relay subscribes to for this filter. Those of a shared subscription start with
+            ``$group``.
         shared: Whether it is a shared subscription.
-        narrowed: Whether ``asks`` covers only the part of the filter that the client may read.
+        narrowed: Whether ``core_names`` covers only the part of the filter that the client may read.
     """
 
     text: str
     names: tuple[str, ...]
-    asks: tuple[str, ...]
+    core_names: tuple[str, ...]
     shared: bool = False
     narrowed: bool = False
 
-    def narrowed_to(self, asks: tuple[str, ...]) -> TopicFilter:
-        """Return a copy of this filter that subscribes to the names ``asks``. If ``asks`` is empty, return ``self``."""
-        return msgspec.structs.replace(self, asks=asks, narrowed=True) if asks else self
+    def narrowed_to(self, core_names: tuple[str, ...]) -> TopicFilter:
+        """Return a copy of this filter that subscribes to ``core_names``, or ``self`` if that is empty."""
+        return msgspec.structs.replace(self, core_names=core_names, narrowed=True) if core_names else self
 
     @property
     def wild(self) -> bool:
@@ -88,10 +89,10 @@ def filter_of(text: str) -> TopicFilter:
     own = SYSTEM if levels[0] == SYSTEM and not group else ""
     if plain.startswith(OWN) and not own and (group or not plain.startswith(ANSWERS)):
         raise Denied("topics that begin with $ are reserved for the server")
-    for place, level in enumerate(levels, 1):
+    for position, level in enumerate(levels, 1):
         if len(level) > 1 and ("+" in level or "#" in level):
             raise BadName(f"{text!r}: a wildcard must be a whole level")
-        if level == "#" and place < len(levels):
+        if level == "#" and position < len(levels):
             raise BadName(f"{text!r}: # must be the last level")
     above = "/".join(levels[:-1])
     found = [plain, above] if levels[-1] == "#" and above else [plain]

@@ -316,9 +316,9 @@ def _sized(data: bytes, at: int, length_bytes: int) -> tuple[bytes, int]:
     return data[start:end], end
 
 
-def _length_prefixed(data: bytes, length_bytes: int, what: str) -> bytes:
+def _length_prefixed(data: bytes, length_bytes: int, description: str) -> bytes:
     if len(data) >> 8 * length_bytes:
-        raise LimitExceeded(f"the {what} has {len(data)} bytes, more than a frame of Teleport can hold")
+        raise LimitExceeded(f"the {description} has {len(data)} bytes, more than a frame of Teleport can hold")
     return len(data).to_bytes(length_bytes) + data
 
 

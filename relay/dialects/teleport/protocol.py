@@ -75,7 +75,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
             raise RemoteProtocolError(f"a frame of {size} bytes")
         return size
 
-    def take(self, data: bytes) -> Iterable[Message]:
+    def handle_frame(self, data: bytes) -> Iterable[Message]:
         if self._version is None:
             self._version = frames.version_of(data, self.unpacked_max(data))
         frame = frames.read_plain(data) if self._version is frames.V6 else None
@@ -123,12 +123,12 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
             self._answer(frame, status=Status(UNAUTHORIZED.code, UNAUTHORIZED.message, AUTH_FIRST))
             raise RemoteProtocolError(AUTH_FIRST)
         self._login = frame
-        proof = text_of(frame.body, "the body of AUTH_CALL")
+        credential = text_of(frame.body, "the body of AUTH_CALL")
         if frame.codec == JSON:
-            proof = proof.strip().strip('"')
-        user, colon, password = proof.partition(":")
-        if is_token(proof) or not colon:
-            return self._start_session(Login(token=proof, client=self.name, silence_s=0))
+            credential = credential.strip().strip('"')
+        user, colon, password = credential.partition(":")
+        if is_token(credential) or not colon:
+            return self._start_session(Login(token=credential, client=self.name, silence_s=0))
         return self._start_session(Login(user=user, password=password, client=self.name, silence_s=0))
 
     def _oversized(self, error: frames.Oversized) -> Iterable[Message]:
@@ -165,7 +165,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
             if meta:
                 fields[kinds.METADATA] = meta
         frame.body, frame.meta = b"", None
-        seq = self.ask(frame) if frame.type == CALL else 0
+        seq = self.add_pending(frame) if frame.type == CALL else 0
         codec = CODECS.get(frame.codec, kinds.RAW) if body else kinds.RAW
         return (Message(kind, name, body, codec, 0, seq, fields or None),)
 
@@ -173,35 +173,35 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
 
     def _answered(self, message: Message) -> None:
         """Send the response to a call. Only the last part of a streamed reply is sent."""
-        asked = self.answered(message)
-        if asked is None:
+        request = self.answered(message)
+        if request is None:
             if message.kind == kinds.ERROR:
                 self.log_error(message, f"{message.name} is refused")
         elif message.kind == kinds.ERROR:
-            self._answer(asked, status=mapping.status_of(message))
+            self._answer(request, status=mapping.status_of(message))
         elif message.flags & kinds.MORE:
             return
-        elif self._version is frames.V6 and not (message.fields or asked.pipe or message.codec == kinds.MSGPACK):
+        elif self._version is frames.V6 and not (message.fields or request.pipe or message.codec == kinds.MSGPACK):
             # Fast path: send the body unchanged, after a header without status or metadata.
-            codec = mapping.LETTERS.get(message.codec, asked.codec)
-            self.line.write(frames.plain_reply(asked.seq, codec, len(message.body)), message.body)
+            codec = mapping.LETTERS.get(message.codec, request.codec)
+            self.line.write(frames.plain_reply(request.seq, codec, len(message.body)), message.body)
         else:
             try:
-                self._answer(asked, *mapping.body_of(message, asked.codec), message.get(kinds.METADATA))
+                self._answer(request, *mapping.body_of(message, request.codec), message.get(kinds.METADATA))
             except RelayError as error:
-                self._answer(asked, status=Status(mapping.INTERNAL.code, mapping.INTERNAL.message, str(error)))
+                self._answer(request, status=Status(mapping.INTERNAL.code, mapping.INTERNAL.message, str(error)))
 
     def _answer(
-        self, asked: Frame, codec: int = 0, body: bytes = b"", meta: dict[str, str] | None = None,
+        self, request: Frame, codec: int = 0, body: bytes = b"", meta: dict[str, str] | None = None,
         status: Status | None = None,
     ) -> None:  # fmt: skip
         version = self._version
         assert version is not None
-        type_ = REPLY if self._hello_sent and asked.type != AUTH_CALL else AUTH_REPLY
+        type_ = REPLY if self._hello_sent and request.type != AUTH_CALL else AUTH_REPLY
         if version.cause:
-            reply = Frame(type_, asked.seq, asked.route, codec or asked.codec, body, meta, status, asked.pipe)
+            reply = Frame(type_, request.seq, request.route, codec or request.codec, body, meta, status, request.pipe)
         else:
-            reply = Frame(type_, asked.seq, "", codec, body, meta, status, asked.pipe)
+            reply = Frame(type_, request.seq, "", codec, body, meta, status, request.pipe)
         self.line.write(frames.write(version, reply))
 
     def _send_request(self, message: Message, key: str | None, flags: int) -> None:
@@ -243,13 +243,15 @@ class DialledTeleportProtocol(TeleportProtocol):
         """Start the session, or first log in to the server."""
         if not self._token:
             return super().opened(turns)
-        self.turns = turns
+        self.scheduler = turns
         login = Frame(AUTH_CALL, self._own_seq(1), "", PLAIN, self._token.encode())
         self.line.write(frames.write(self._version or frames.V6, login))
         return NOTHING
 
     def _log_in(self, frame: Frame) -> Iterable[Message]:
         if frame.type != AUTH_REPLY or frame.status is not None:
-            why = "it sent no AUTH_REPLY" if frame.status is None else f"{frame.status.code} {frame.status.message!r}"
-            raise RemoteProtocolError(f"the server did not accept the token: {why}")
+            reason = (
+                "it sent no AUTH_REPLY" if frame.status is None else f"{frame.status.code} {frame.status.message!r}"
+            )
+            raise RemoteProtocolError(f"the server did not accept the token: {reason}")
         return self._start_session(Login(client=self.name, silence_s=0))

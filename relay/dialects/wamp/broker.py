@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from relay.dialects.wamp import errors
-from relay.dialects.wamp.match_table import MatchEntry, MatchTable, beginning_of, entry
+from relay.dialects.wamp.match_table import MatchEntry, MatchTable, entry, prefix_of
 from relay.dialects.wamp.messages import ID_MAX, Publish, PublishOptions, Subscribe, Unsubscribe
 from relay.dialects.wamp.uris import EXACT, name_of, number
 from relay.errors import BadName, RelayError
@@ -69,29 +69,29 @@ class Broker:
         """Handle PUBLISH."""
         wamp = self.wamp
         options = message.options or NO_OPTIONS
-        wanted = options.acknowledge
+        acknowledge = options.acknowledge
         try:
             name = name_of(message.topic)
         except BadName as error:
             wamp.line.rejected(error, kinds.PUBLISH, message.topic)
-            if wanted:
+            if acknowledge:
                 wamp.refuse(Publish, message.request, errors.INVALID_URI, str(error))
             return NOTHING
-        body, codec, original = wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
-        made = self.made(name, options, body, codec)
+        body, codec, original = wamp.serializer.body(message.args, message.kwargs, options.enc_algo is not None)
+        core_message = self.build_publish(name, options, body, codec)
         if original:
-            made.fields = wamp.with_original(made.fields, original)
-        if wanted:
+            core_message.fields = wamp.with_original(core_message.fields, original)
+        if acknowledge:
             publication = int.from_bytes(wamp.setting.random_bytes(7)) % ID_MAX or 1
-            made.fields = (made.fields or {}) | {kinds.MESSAGE_ID: publication.to_bytes(7)}
-            made.seq = wamp.requests.ask(Publish, message.request, publication)
+            core_message.fields = (core_message.fields or {}) | {kinds.MESSAGE_ID: publication.to_bytes(7)}
+            core_message.seq = wamp.requests.add(Publish, message.request, publication)
             if options.exclude_me is False and self.topics.all_for(name):
-                self._unanswered[publication] = made.seq
+                self._unanswered[publication] = core_message.seq
                 self._unshared.add(name)
                 wamp.ready.pop(name, None)
-        return (made,)
+        return (core_message,)
 
-    def made(self, name: str, options: PublishOptions, body: bytes, codec: int) -> Message:
+    def build_publish(self, name: str, options: PublishOptions, body: bytes, codec: int) -> Message:
         """Build a publication for the core."""
         flags = 0 if options.exclude_me is False else kinds.NO_ECHO
         if options.retain:
@@ -100,8 +100,8 @@ class Broker:
             return Message(kinds.PUBLISH, name, body, codec, flags)
         fields: dict[int, Any] = {}
         if options.disclose_me or not options.ordinary:
-            who = {DISCLOSE: self.wamp.identity.known_as} if options.disclose_me else {}
-            fields[kinds.METADATA] = options.metadata() | who
+            disclosure = {DISCLOSE: self.wamp.identity.known_as} if options.disclose_me else {}
+            fields[kinds.METADATA] = options.metadata() | disclosure
         audience = audience_of(options)
         if audience is not None:
             fields[kinds.AUDIENCE] = audience
@@ -124,8 +124,8 @@ class Broker:
         if options is not None and options.x_token:
             body = msgspec.json.encode({"retained": bool(options.get_retained), "token": options.x_token})
         self.topics.expect(new)
-        seq = wamp.requests.ask(Subscribe, message.request, new)
-        return (Message(kinds.SUBSCRIBE, new.name, body, kinds.JSON, 0, seq, beginning_of(new)),)
+        seq = wamp.requests.add(Subscribe, message.request, new)
+        return (Message(kinds.SUBSCRIBE, new.name, body, kinds.JSON, 0, seq, prefix_of(new)),)
 
     def unsubscribe(self, message: Unsubscribe) -> Requested:
         """Handle UNSUBSCRIBE."""
@@ -137,8 +137,8 @@ class Broker:
         self._lost(old)
         if self._retained.get(old.name) is old:
             del self._retained[old.name]
-        seq = wamp.requests.ask(Unsubscribe, message.request)
-        return (Message(kinds.UNSUBSCRIBE, old.name, seq=seq, fields=beginning_of(old)),)
+        seq = wamp.requests.add(Unsubscribe, message.request)
+        return (Message(kinds.UNSUBSCRIBE, old.name, seq=seq, fields=prefix_of(old)),)
 
     # --- to the client --------------------------------------------------------------------------------------------
 
@@ -149,7 +149,7 @@ class Broker:
             self.wamp.ready.clear()
         elif not self.topics.patterns:
             self._share(new.name)
-        self.wamp.say(33, request, new.id)
+        self.wamp.write_message(33, request, new.id)
 
     def revoked(self, message: Message) -> None:
         """Remove a subscription that the core revoked, and notify the client if it supports that."""
@@ -157,7 +157,7 @@ class Broker:
         if old is not None:
             self._lost(old)
         if old is not None and self.revocable:
-            self.wamp.say(35, 0, {"subscription": old.id, "reason": errors.reason(message, "subscription")})
+            self.wamp.write_message(35, 0, {"subscription": old.id, "reason": errors.reason(message, "subscription")})
 
     def published(self, request: int, publication: int, reply: Message) -> None:
         """Send PUBLISHED.
@@ -167,28 +167,28 @@ class Broker:
         self._unanswered.pop(publication, None)
         if self._unshared and not self._unanswered:
             self._share_all()
-        self.wamp.say(17, request, history_id_of(reply) or publication)
+        self.wamp.write_message(17, request, history_id_of(reply) or publication)
 
     def event(self, encoded: EncodedMessage, key: str | None, flags: int) -> None:
         """Send an EVENT for each subscription that matches."""
         wamp = self.wamp
-        if encoded.sealed and not wamp.takes(encoded.sealed):
+        if encoded.sealed and not wamp.supports_passthru(encoded.sealed):
             return
         if encoded.message.flags & kinds.RETAINED:
             self._last_value(encoded, key, flags)
             return
         if self._unanswered:
             seq = self._unanswered.pop(int.from_bytes(encoded.message.get(kinds.MESSAGE_ID, b"")), 0)
-            asked = wamp.requests.end(seq)
-            if asked is not None:
-                wamp.say(17, asked[1], encoded.publication)
+            pending = wamp.requests.pop(seq)
+            if pending is not None:
+                wamp.write_message(17, pending[1], encoded.publication)
             if not self._unanswered:
                 self._share_all()
         for each in self.topics.all_for(encoded.message.name):
             details = encoded.details("publisher")
             if each.match != EXACT:
                 details["topic"] = encoded.uri
-            wamp.put((36, each.id, encoded.publication, details), encoded, key, flags)
+            wamp.write_with_payload((36, each.id, encoded.publication, details), encoded, key, flags)
 
     def _share(self, name: str) -> None:
         """Switch the topic ``name`` to shared, pre-encoded events if possible."""
@@ -213,13 +213,13 @@ class Broker:
 
     def _last_value(self, encoded: EncodedMessage, key: str | None, flags: int) -> None:
         """Send a retained event to the one subscription that requested it."""
-        wanted = self._retained.get(encoded.message.get(kinds.ASKED_BY, ""))
-        if wanted is None or not wanted.takes(encoded.message.name):
+        retained_for = self._retained.get(encoded.message.get(kinds.ASKED_BY, ""))
+        if retained_for is None or not retained_for.matches(encoded.message.name):
             return
         details = encoded.details("publisher") | {"retained": True}
-        if wanted.match != EXACT:
+        if retained_for.match != EXACT:
             details["topic"] = encoded.uri
-        self.wamp.put((36, wanted.id, encoded.publication, details), encoded, key, flags)
+        self.wamp.write_with_payload((36, retained_for.id, encoded.publication, details), encoded, key, flags)
 
 
 def history_id_of(message: Message) -> int:
@@ -234,13 +234,13 @@ def history_id_of(message: Message) -> int:
 def audience_of(options: PublishOptions) -> Audience | None:
     """Convert the exclude and eligible options to an audience. Return None if all subscribers are eligible."""
     lists = [
-        AudienceList(what, False, frozenset(values))
-        for what, values in ((SESSION, options.exclude), (AUTHID, options.exclude_authid))
+        AudienceList(field, False, frozenset(values))
+        for field, values in ((SESSION, options.exclude), (AUTHID, options.exclude_authid))
         if values
     ]
     lists += [
-        AudienceList(what, True, frozenset(values))
-        for what, values in ((SESSION, options.eligible), (AUTHID, options.eligible_authid))
+        AudienceList(field, True, frozenset(values))
+        for field, values in ((SESSION, options.eligible), (AUTHID, options.eligible_authid))
         if values is not None
     ]
     if options.exclude_authrole:
@@ -250,15 +250,15 @@ def audience_of(options: PublishOptions) -> Audience | None:
     return Audience(tuple(lists)) if lists else None
 
 
-def _by_role(wanted: bool, roles: Iterable[str]) -> AudienceList:
+def _by_role(eligible: bool, roles: Iterable[str]) -> AudienceList:
     """Build an audience list that selects subscribers by authentication role.
 
-    The list includes ``roles`` if ``wanted`` is true, and excludes them otherwise.
+    The list includes ``roles`` if ``eligible`` is true, and excludes them otherwise.
 
     Nodes that run older versions of relay cannot filter by role. If ``roles`` contains only ``user`` and ``anonymous``,
     the list therefore uses the equivalent ``KNOWN`` filter, which checks whether a session is logged in.
     """
     common = {USER: True, ANONYMOUS: False}
     if common.keys() >= set(roles):
-        return AudienceList(KNOWN, wanted, frozenset(common[each] for each in roles))
-    return AudienceList(ROLE, wanted, frozenset(roles))
+        return AudienceList(KNOWN, eligible, frozenset(common[each] for each in roles))
+    return AudienceList(ROLE, eligible, frozenset(roles))

@@ -9,7 +9,7 @@ import msgspec
 from relay import errors
 from relay.dialects.wamp import errors as failures
 from relay.dialects.wamp.broker import NOTHING, Requested
-from relay.dialects.wamp.match_table import MatchEntry, MatchTable, beginning_of, entry
+from relay.dialects.wamp.match_table import MatchEntry, MatchTable, entry, prefix_of
 from relay.dialects.wamp.messages import Call, CallOptions, Cancel, Error, Register, Unregister, Yield, YieldOptions
 from relay.dialects.wamp.uris import EXACT, OWN, name_of
 from relay.wire import kinds
@@ -45,7 +45,7 @@ class Dealer:
         calls: Maps the request ID of each pending call to the core's sequence number.
         interruptible: Whether the client accepts INTERRUPT.
         revocable: Whether the client supports registration revocation.
-        takes_parts: Whether the client accepts progressive invocations.
+        progressive_calls: Whether the client accepts progressive invocations.
         discards_cancelled: Whether the client forgets a call as soon as it cancels it, as autobahn-js does. Such a
             client treats a later response as a protocol violation.
         _parts: Maps the request ID of each progressive call to its sequence number and procedure name. An entry
@@ -58,8 +58,8 @@ class Dealer:
         "discards_cancelled",
         "interruptible",
         "procedures",
+        "progressive_calls",
         "revocable",
-        "takes_parts",
         "wamp",
     )  # fmt: skip
 
@@ -68,7 +68,7 @@ class Dealer:
         self.procedures = MatchTable()
         self.calls: dict[int, int] = {}
         self.interruptible = False
-        self.takes_parts = False
+        self.progressive_calls = False
         self._parts: dict[int, tuple[int, str]] = {}
         self.discards_cancelled = False
         self.revocable = False
@@ -81,7 +81,7 @@ class Dealer:
         request = message.request
         options = message.options or NO_OPTIONS
         if request in self._parts:
-            return self._further(message, options)
+            return self._continue_call(message, options)
         own_name = message.procedure.startswith(OWN)
         if own_name:
             own = wamp.own.call(message)
@@ -92,7 +92,7 @@ class Dealer:
         except errors.BadName as error:
             wamp.refuse(Call, request, failures.INVALID_URI, str(error))
             return NOTHING
-        body, codec, original = wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
+        body, codec, original = wamp.serializer.body(message.args, message.kwargs, options.enc_algo is not None)
         timeout_ms = int(wamp.setting.limits.deadline_s_max * 1000)
         if options.timeout:
             unit = 1000 if wamp.setting.listener.wamp.timeout_unit == "s" else 1
@@ -108,7 +108,7 @@ class Dealer:
             fields[kinds.METADATA] = self._metadata(options)
         if original:
             fields = wamp.with_original(fields, original)
-        seq = self.calls[request] = wamp.requests.ask(Call, request, options.receive_progress)
+        seq = self.calls[request] = wamp.requests.add(Call, request, options.receive_progress)
         if options.progress:
             if len(self._parts) >= wamp.setting.limits.pending_pulls_max:
                 ended = (each for each, (its, _) in self._parts.items() if self.calls.get(each) != its)
@@ -116,7 +116,7 @@ class Dealer:
             self._parts[request] = seq, name
         return (Message(kinds.PULL, name, body, codec, kinds.MORE if options.progress else 0, seq, fields),)
 
-    def _further(self, message: Call, options: CallOptions) -> Requested:
+    def _continue_call(self, message: Call, options: CallOptions) -> Requested:
         """Forward the next part of a progressive call, or drop it if the call has ended."""
         request = message.request
         seq, name = self._parts[request]
@@ -124,7 +124,7 @@ class Dealer:
             del self._parts[request]
         if self.calls.get(request) != seq:
             return NOTHING
-        body, codec, original = self.wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
+        body, codec, original = self.wamp.serializer.body(message.args, message.kwargs, options.enc_algo is not None)
         fields: Fields | None = None if options.ordinary else {kinds.METADATA: self._metadata(options)}
         if original:
             fields = self.wamp.with_original(fields, original)
@@ -150,7 +150,7 @@ class Dealer:
             raise errors.RemoteProtocolError(f"mode: one of {', '.join(MODES)}, not {mode!r}")
         if self.discards_cancelled and mode != KILL:
             del self.calls[message.request]
-            wamp.requests.end(seq)
+            wamp.requests.pop(seq)
         return (Message(kinds.CANCEL, seq=seq, fields=None if mode == KILL_NO_WAIT else {kinds.BEYOND: mode}),)
 
     # --- from the callee ------------------------------------------------------------------------------------------
@@ -168,14 +168,14 @@ class Dealer:
             wamp.refuse(Register, message.request, failures.URIS[error.code], str(error))
             return NOTHING
         if self.procedures.get(new.id) is not None:
-            wamp.say(65, message.request, new.id)
+            wamp.write_message(65, message.request, new.id)
             return NOTHING
         concurrency = (options.concurrency if options is not None else None) or 0
-        asked = RegisterOptions(POLICIES[invoke], concurrency=concurrency)
-        body = b"" if asked == RegisterOptions() else msgspec.json.encode(asked)
+        registration_options = RegisterOptions(POLICIES[invoke], concurrency=concurrency)
+        body = b"" if registration_options == RegisterOptions() else msgspec.json.encode(registration_options)
         self.procedures.expect(new)
-        seq = wamp.requests.ask(Register, message.request, new)
-        fields = beginning_of(new)
+        seq = wamp.requests.add(Register, message.request, new)
+        fields = prefix_of(new)
         if options is not None and options.force_reregister:
             fields = (fields or {}) | {kinds.TAKE_OVER: True}
         return (Message(kinds.REGISTER, new.name, body, kinds.JSON, 0, seq, fields),)
@@ -186,13 +186,13 @@ class Dealer:
         if old is None:
             self.wamp.refuse(Unregister, message.request, failures.NO_SUCH_REGISTRATION, "no such registration")
             return NOTHING
-        seq = self.wamp.requests.ask(Unregister, message.request)
-        return (Message(kinds.UNREGISTER, old.name, seq=seq, fields=beginning_of(old)),)
+        seq = self.wamp.requests.add(Unregister, message.request)
+        return (Message(kinds.UNREGISTER, old.name, seq=seq, fields=prefix_of(old)),)
 
     def result(self, message: Yield) -> Requested:
         """Handle YIELD, which carries a final or progressive result."""
         options = message.options or NO_YIELD_OPTIONS
-        body, codec, original = self.wamp.form.body(message.args, message.kwargs, options.enc_algo is not None)
+        body, codec, original = self.wamp.serializer.body(message.args, message.kwargs, options.enc_algo is not None)
         fields: Fields | None = None if options.ordinary else {kinds.METADATA: options.metadata()}
         if original:
             fields = self.wamp.with_original(fields, original)
@@ -203,7 +203,7 @@ class Dealer:
         if message.request_type != INVOCATION:
             raise errors.RemoteProtocolError(f"ERROR for a message of type {message.request_type}")
         details = message.details or NO_YIELD_OPTIONS
-        (args, kwargs), original = self.wamp.form.convert(message.args, message.kwargs)
+        (args, kwargs), original = self.wamp.serializer.convert(message.args, message.kwargs)
         if details.enc_algo is not None:
             args = b"[%b]" % args
         body, codec = failures.pack(message.error, (args, kwargs))
@@ -227,7 +227,7 @@ class Dealer:
         if seq is None:
             return NOTHING
         # Earlier parts of a progressive call have already reached the callee.
-        self.wamp.requests.end(seq)
+        self.wamp.requests.pop(seq)
         return (Message(kinds.CANCEL, seq=seq),)
 
     # --- to the client --------------------------------------------------------------------------------------------
@@ -235,26 +235,26 @@ class Dealer:
     def registered(self, request: int, new: MatchEntry) -> None:
         """Activate a registration that the core confirmed, and send REGISTERED."""
         self.procedures.add(new)
-        self.wamp.say(65, request, new.id)
+        self.wamp.write_message(65, request, new.id)
 
     def revoked(self, message: Message) -> None:
         """Remove a registration that the core revoked, and notify the client if it supports that."""
         old = self.procedures.lose(message)
         if old is not None and self.revocable:
-            self.wamp.say(67, 0, {"registration": old.id, "reason": failures.reason(message, "registration")})
+            self.wamp.write_message(67, 0, {"registration": old.id, "reason": failures.reason(message, "registration")})
 
-    def answered(self, request: int, encoded: EncodedMessage, takes_progress: bool | None) -> None:
+    def answered(self, request: int, encoded: EncodedMessage, receive_progress: bool | None) -> None:
         """Send a final or progressive RESULT."""
         if not encoded.message.flags & kinds.MORE:
             self.calls.pop(request, None)
-            if encoded.sealed and not self.wamp.takes(encoded.sealed):
+            if encoded.sealed and not self.wamp.supports_passthru(encoded.sealed):
                 text = "the result uses a payload passthru mode that the client does not support"
                 self.wamp.refuse(Call, request, failures.URIS[errors.Unsupported.code], text)
-            elif not self.wamp.put((50, request, dict(encoded.sealed)), encoded):
+            elif not self.wamp.write_with_payload((50, request, dict(encoded.sealed)), encoded):
                 text = "the result exceeds the client's maximum message size"
                 self.wamp.refuse(Call, request, failures.PAYLOAD_SIZE_EXCEEDED, text)
-        elif takes_progress:
-            self.wamp.put((50, request, {"progress": True, **encoded.sealed}), encoded)
+        elif receive_progress:
+            self.wamp.write_with_payload((50, request, {"progress": True, **encoded.sealed}), encoded)
 
     def invocation(self, encoded: EncodedMessage) -> None:
         """Send an INVOCATION for a call to one of this client's procedures."""
@@ -271,9 +271,9 @@ class Dealer:
             details["procedure"] = encoded.uri
         if message.flags & kinds.MORE:
             details["progress"] = True
-        self.wamp.put((INVOCATION, message.seq, found.id, details), encoded)
+        self.wamp.write_with_payload((INVOCATION, message.seq, found.id, details), encoded)
 
     def interrupt(self, seq: int) -> None:
         """Send INTERRUPT for a cancelled invocation, if the client supports it."""
         if self.interruptible:
-            self.wamp.say(69, seq, {"mode": KILL_NO_WAIT})
+            self.wamp.write_message(69, seq, {"mode": KILL_NO_WAIT})

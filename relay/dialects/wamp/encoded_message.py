@@ -34,12 +34,12 @@ class PublicationIds:
 
         The ID is derived from the event's history position or message ID. If it has neither, a new ID is generated.
         """
-        place = history_id_of(message)
-        if place:
-            return place
-        given = message.get(kinds.MESSAGE_ID)
-        if given:
-            return int.from_bytes(given) % m.ID_MAX or 1
+        history_id = history_id_of(message)
+        if history_id:
+            return history_id
+        message_id = message.get(kinds.MESSAGE_ID)
+        if message_id:
+            return int.from_bytes(message_id) % m.ID_MAX or 1
         if message is not self._last:
             self._last = message
             self._id = hash((id(self), next(self._count))) % m.ID_MAX or 1
@@ -57,7 +57,7 @@ class EncodedMessage(SharedEncoding):
         sealed: The passthru options that describe an opaque payload. Empty for an ordinary one.
     """
 
-    form: ClassVar[serializers.Serializer]
+    serializer: ClassVar[serializers.Serializer]
     _publication = 0
 
     def __init__(self, message: Message) -> None:
@@ -85,12 +85,12 @@ class EncodedMessage(SharedEncoding):
     def frame(self, number: int) -> bytes:
         """Encode the EVENT for exact-match subscribers, who all have the same subscription ID."""
         event = (36, number_of(f"{EXACT} {self.uri}"), self.publication, self.details("publisher"))
-        data = self.form.write(event, self.tail)
+        data = self.serializer.write(event, self.tail)
         return data if number == MESSAGE else len(data).to_bytes(4) + data
 
     def _tail(self, message: Message) -> serializers.Tail:
-        original = None if message.fields is None else originals.tail_of(self.form, message)
-        return original or serializers.tail_of(self.form, message, BARE in self.sealed)
+        original = None if message.fields is None else originals.tail_of(self.serializer, message)
+        return original or serializers.tail_of(self.serializer, message, BARE in self.sealed)
 
     def details(self, role: str) -> dict[str, Any]:
         """Build the details: the sender's identity if it is disclosed, and any passthru options."""

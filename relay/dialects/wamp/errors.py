@@ -57,9 +57,9 @@ def uri_for(code: int) -> str:
     return URIS.get(code) or f"relay.error.{code if known is None else known.label}"
 
 
-def reason(message: Message, what: str) -> str:
+def reason(message: Message, description: str) -> str:
     """Return the reason URI for a subscription or registration that the core revoked."""
-    return split(message.body.decode("utf-8", "replace"), f"wamp.{what}.revoked")[0]
+    return split(message.body.decode("utf-8", "replace"), f"wamp.{description}.revoked")[0]
 
 
 def split(text: str, otherwise: str) -> tuple[str, str]:

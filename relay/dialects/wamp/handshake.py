@@ -29,7 +29,7 @@ TUTORIALS: Final = "realm1"
 PROVIDER: Final = "relay"
 PASSED_THROUGH: Final = "payload_passthru_mode"
 ENCRYPTED: Final = "payload_transparency"
-TAKES_PARTS: Final = "Wampy.js"
+PROGRESSIVE_CALLS_AGENT: Final = "Wampy.js"
 """The agent name of a client library that can receive a call in several parts, but does not announce that feature.
 
 WAMP calls the feature ``progressive_call_invocations``.
@@ -53,7 +53,7 @@ class ClientFeatures(msgspec.Struct, frozen=True):
     interruptible: bool = False
     revocable: bool = False
     revocable_topics: bool = False
-    takes_parts: bool = False
+    progressive_calls: bool = False
     opens: frozenset[str] = frozenset()
     autobahn_js: bool = False
     autobahn_python: bool = False
@@ -68,7 +68,8 @@ def abilities(details: HelloDetails) -> ClientFeatures:
         interruptible,
         "registration_revocation" in known,
         "subscription_revocation" in _features(details, "subscriber"),
-        (interruptible and "progressive_call_invocations" in known) or (details.agent or "").startswith(TAKES_PARTS),
+        (interruptible and "progressive_call_invocations" in known)
+        or (details.agent or "").startswith(PROGRESSIVE_CALLS_AGENT),
         (known | _features(details, "subscriber") | _features(details, "caller")) & {PASSED_THROUGH, ENCRYPTED},
         not (details.agent or python or interruptible),
         python,
@@ -77,21 +78,21 @@ def abilities(details: HelloDetails) -> ClientFeatures:
 
 def _features(details: HelloDetails, role: str) -> frozenset[str]:
     """Return the features that the client announced for ``role``."""
-    given = details.roles.get(role)
-    features = given.get("features") if isinstance(given, dict) else None
+    announced = details.roles.get(role)
+    features = announced.get("features") if isinstance(announced, dict) else None
     return frozenset(key for key, has in features.items() if has is True) if isinstance(features, dict) else frozenset()
 
 
 class Handshake:
     """The state of one client's handshake. ``realm`` is the realm that the client requested."""
 
-    __slots__ = ("_listener", "client", "hello", "method", "question", "realm")
+    __slots__ = ("_listener", "challenge", "client", "hello", "method", "realm")
 
     def __init__(self, listener: Listener) -> None:
         self._listener = listener
         self.hello: Hello | None = None
         self.client = ClientFeatures()
-        self.question: AuthChallenge | None = None
+        self.challenge: AuthChallenge | None = None
         self.method = ""
         self.realm = ""
 
@@ -127,9 +128,9 @@ class Handshake:
     def details(self, welcome: Welcome, identity: Any) -> dict[str, Any]:
         """Build the details of WELCOME."""
         extra = identity.extra if isinstance(identity.extra, dict) else {}
-        if self.question is not None:
-            extra = extra | self.question.welcome
-        return ({"authextra": extra} if extra or self.question is not None else {}) | {
+        if self.challenge is not None:
+            extra = extra | self.challenge.welcome
+        return ({"authextra": extra} if extra or self.challenge is not None else {}) | {
             "realm": self.realm or welcome.realm,
             "authid": authid_of(welcome.user, welcome.session),
             "authrole": identity.known_as,
@@ -138,15 +139,17 @@ class Handshake:
             "roles": roles(),
         }
 
-    def _realm(self, wanted: str) -> str:
+    def _realm(self, requested: str) -> str:
         """Check the requested realm and return it. Raises ``HandshakeAborted`` if it is unknown.
 
         If the requested realm is empty, the realm comes from the listener or from the client's credentials.
         """
         known = self._listener.wamp.realms or (self._listener.realm, TUTORIALS)
-        if wanted and wanted not in known and self.method == ANONYMOUS:
-            raise HandshakeAborted(errors.NO_SUCH_REALM, f"there is no realm {wanted!r}; there are {', '.join(known)}")
-        return wanted
+        if requested and requested not in known and self.method == ANONYMOUS:
+            raise HandshakeAborted(
+                errors.NO_SUCH_REALM, f"there is no realm {requested!r}; there are {', '.join(known)}"
+            )
+        return requested
 
     def _login(self, user: str = "", password: str = "", token: str = "", info: object = None) -> Login:
         listener = self._listener

@@ -33,19 +33,19 @@ class MatchEntry(msgspec.Struct, frozen=True):
 
     Attributes:
         name: Its name or pattern in the core.
-        beginning: For a prefix match, the prefix that a matching name must have. It narrows the pattern ``name``.
+        prefix: For a prefix match, the prefix that a matching name must have. It narrows the pattern ``name``.
     """
 
     id: int
     match: str
     uri: str
     name: str
-    beginning: str = ""
+    prefix: str = ""
 
-    def takes(self, name: str) -> bool:
+    def matches(self, name: str) -> bool:
         """Return whether the relay name ``name`` matches this entry."""
         if self.match == PREFIX:
-            return name.startswith(self.beginning) and not name.startswith("$")
+            return name.startswith(self.prefix) and not name.startswith("$")
         return names.matches(self.name, name)
 
 
@@ -75,9 +75,9 @@ def entry(uri: str, match: str | None, own: bool = False) -> MatchEntry:
     return MatchEntry(id_, match, uri, names.to_name(whole) + ".**" if dot else "**", beginning)
 
 
-def beginning_of(each: MatchEntry) -> Fields | None:
+def prefix_of(each: MatchEntry) -> Fields | None:
     """Return the message fields that pass an entry's prefix to the core."""
-    return {kinds.BEYOND: each.beginning} if each.beginning else None
+    return {kinds.BEYOND: each.prefix} if each.prefix else None
 
 
 class MatchTable:
@@ -138,8 +138,8 @@ class MatchTable:
 
     def lose(self, message: Message) -> MatchEntry | None:
         """Remove and return the entry that the core revoked with ``message``, or return None."""
-        wanted = message.name, message.get(kinds.BEYOND, "")
-        found = next((each for each in self if (each.name, each.beginning) == wanted), None)
+        key = message.name, message.get(kinds.BEYOND, "")
+        found = next((each for each in self if (each.name, each.prefix) == key), None)
         return None if found is None else self.remove(found.id)
 
     def all_for(self, name: str) -> list[MatchEntry]:
@@ -147,7 +147,7 @@ class MatchTable:
         exact = self.exact.get(name)
         found = [] if exact is None else [exact]
         if self.patterns:
-            found += [each for each in self.patterns.values() if each.takes(name)]
+            found += [each for each in self.patterns.values() if each.matches(name)]
         return found
 
     def best_for(self, name: str) -> MatchEntry | None:
@@ -158,10 +158,10 @@ class MatchTable:
         exact = self.exact.get(name)
         if exact is not None or not self.patterns:
             return exact
-        found = [each for each in self.patterns.values() if each.takes(name)]
-        return max(found, key=_narrowness, default=None)
+        found = [each for each in self.patterns.values() if each.matches(name)]
+        return max(found, key=_specificity, default=None)
 
 
-def _narrowness(each: MatchEntry) -> tuple[int, int, list[bool]]:
+def _specificity(each: MatchEntry) -> tuple[int, int, list[bool]]:
     literal = [component != "" for component in each.uri.split(".")]
-    return len(each.beginning) if each.match == PREFIX else -1, sum(literal), literal
+    return len(each.prefix) if each.match == PREFIX else -1, sum(literal), literal

@@ -25,32 +25,32 @@ RESERVED_BYTES: Final = 512
 """The part of ``limits.metadata_bytes_max`` that is left for the message's other fields."""
 
 
-def attached(fields: Fields | None, form: Serializer, original: bytes, metadata_bytes_max: int) -> Fields:
+def attached(fields: Fields | None, serializer: Serializer, original: bytes, metadata_bytes_max: int) -> Fields:
     """Return ``fields`` with ``original`` added."""
     fields = fields or {}
     if len(original) * 4 // 3 + RESERVED_BYTES > min(metadata_bytes_max, METADATA_BYTES_MAX):
-        return fields | {kinds.ORIGINAL: form.name.encode() + original}
-    metadata = fields.get(kinds.METADATA, {}) | {OWN + form.name: base64.b64encode(original).decode()}
+        return fields | {kinds.ORIGINAL: serializer.name.encode() + original}
+    metadata = fields.get(kinds.METADATA, {}) | {OWN + serializer.name: base64.b64encode(original).decode()}
     return fields | {kinds.METADATA: metadata}
 
 
-def tail_of(form: Serializer, message: Message, parts: payload.Parts | None = None) -> Tail | None:
-    """Return the original args and kwargs of ``message`` if the sender used the serializer ``form``, or else None.
+def tail_of(serializer: Serializer, message: Message, parts: payload.Parts | None = None) -> Tail | None:
+    """Return the original args and kwargs of ``message`` if the sender used ``serializer``, or else None.
 
     The original cannot simply be trusted, because a hook may have replaced the body, and any client can set metadata.
     It is therefore converted to JSON, and used only if the result equals the message's body. If ``parts`` is given, the
     result must equal the body that is built from ``parts`` instead.
     """
-    if not isinstance(form, MsgPackSerializer):
+    if not isinstance(serializer, MsgPackSerializer):
         return None
-    name, local = form.name.encode(), message.get(kinds.ORIGINAL, b"")
-    text = message.get(kinds.METADATA, {}).get(OWN + form.name)
+    name, local = serializer.name.encode(), message.get(kinds.ORIGINAL, b"")
+    text = message.get(kinds.METADATA, {}).get(OWN + serializer.name)
     if not text and not local.startswith(name):
         return None
     try:
-        elements = form.split(base64.b64decode(text) if text else local.removeprefix(name))
+        elements = serializer.split(base64.b64decode(text) if text else local.removeprefix(name))
         expected = (message.body, message.codec) if parts is None else payload.pack(*parts)
-        body, codec, original = form.body(*elements)
+        body, codec, original = serializer.body(*elements)
     except (RelayError, *FAULTS):
         return None
     if not original or (body, codec) != expected:

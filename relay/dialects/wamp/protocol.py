@@ -48,7 +48,7 @@ GOING_AWAY: Final = 1001
 
 
 class WampProtocol(DialectProtocol):
-    """The state machine of one WAMP connection. Subclasses set the serializer, ``form``.
+    """The state machine of one WAMP connection. Subclasses set the serializer, ``serializer``.
 
     Attributes:
         session_state: The session state, if the client can resume its session.
@@ -60,7 +60,7 @@ class WampProtocol(DialectProtocol):
     wills_change = True
     common = MESSAGE
 
-    form: ClassVar[serializers.Serializer]
+    serializer: ClassVar[serializers.Serializer]
     own_pings: ClassVar[bool] = False
     """Whether pings are WAMP messages instead of the transport's."""
 
@@ -100,7 +100,7 @@ class WampProtocol(DialectProtocol):
         try:
             if len(data) > self.frame_bytes_max:
                 raise FrameTooLarge(f"the message has {len(data)} bytes; at most {self.frame_bytes_max} are allowed")
-            message = self.form.read(data)
+            message = self.serializer.read(data)
             if self.state == OPEN:
                 handle = _HANDLERS.get(type(message))
                 if handle is None:
@@ -126,7 +126,7 @@ class WampProtocol(DialectProtocol):
 
     def with_original(self, fields: Fields | None, original: bytes) -> Fields:
         """Return ``fields`` with the client's original payload added, for receivers that use the same serializer."""
-        return originals.attached(fields, self.form, original, self.setting.limits.metadata_bytes_max)
+        return originals.attached(fields, self.serializer, original, self.setting.limits.metadata_bytes_max)
 
     def _handle_handshake(self, message: object) -> Requested:
         """Handle a message that arrives while no session is open."""
@@ -137,7 +137,7 @@ class WampProtocol(DialectProtocol):
                 login = self._handshake.begin(message)
                 if login is None:
                     self.state = CHALLENGED
-                    self.say(4, self._handshake.method, {})
+                    self.write_message(4, self._handshake.method, {})
                     return NOTHING
                 return self._login(login)
             if self.state == CHALLENGED and isinstance(message, m.Authenticate):
@@ -158,7 +158,7 @@ class WampProtocol(DialectProtocol):
         self.answers_cancel = self.dealer.interruptible = client.interruptible
         self.dealer.revocable = client.revocable
         self.broker.revocable = client.revocable_topics
-        self.dealer.takes_parts = client.takes_parts
+        self.dealer.progressive_calls = client.progressive_calls
         self.opens = client.opens
         answer = self.setting.listener.wamp.cancel_error
         self.dealer.discards_cancelled = answer == "never" or (answer == "auto" and client.autobahn_js)
@@ -170,7 +170,7 @@ class WampProtocol(DialectProtocol):
 
     def _goodbye(self, message: m.Goodbye) -> Requested:
         self.state = CLOSED
-        self.say(6, {}, "wamp.close.goodbye_and_out")
+        self.write_message(6, {}, "wamp.close.goodbye_and_out")
         return (write(kinds.GOODBYE, {"reason": kinds.NORMAL}),)
 
     # --- to the client --------------------------------------------------------------------------------------------
@@ -180,7 +180,7 @@ class WampProtocol(DialectProtocol):
         message = shared.message
         kind = message.kind
         session_state = self.session_state if kind >= kinds.SESSION_KIND_MIN else None
-        if session_state is not None and not session_state.takes(message):
+        if session_state is not None and not session_state.count_frame(message):
             return
         if kind == kinds.EVENT:
             self.broker.event(shared, key, flags)
@@ -212,7 +212,7 @@ class WampProtocol(DialectProtocol):
         if self.session_state is not None:
             self.session_state.token = self.session_state.token or f"{welcome.session}:{welcome.secret}"
             details |= {"resumable": True, "resumed": welcome.resumed, "resume_token": self.session_state.token}
-        self.say(2, number(welcome.session), details)
+        self.write_message(2, number(welcome.session), details)
 
     def recall(self, memory: SessionState | None) -> SessionState | None:
         if isinstance(memory, WampSessionState):
@@ -244,45 +244,45 @@ class WampProtocol(DialectProtocol):
             uri, text = errors.split(text, KILLED)
         aborted = self.state != OPEN or uri == errors.PROTOCOL_VIOLATION
         self.state = CLOSED
-        self.say(3 if aborted else 6, {"message": text or goodbye.name}, uri)
+        self.write_message(3 if aborted else 6, {"message": text or goodbye.name}, uri)
 
     def _answer(self, encoded: EncodedMessage) -> None:
         """Send the core's response to one of the client's requests."""
         message = encoded.message
         more = message.flags & kinds.MORE
-        asked = self.requests.look(message.seq) if more else self.requests.end(message.seq)
-        if asked is None:
+        pending = self.requests.get(message.seq) if more else self.requests.pop(message.seq)
+        if pending is None:
             return
-        what, request, detail = asked
+        request_type, request, detail = pending
         if message.kind == kinds.ERROR:
-            if what is m.Call:
+            if request_type is m.Call:
                 self.dealer.calls.pop(request, None)
-            elif what is m.Subscribe:
+            elif request_type is m.Subscribe:
                 self.broker.topics.refused(detail)
-            elif what is m.Register:
+            elif request_type is m.Register:
                 self.dealer.procedures.refused(detail)
             uri, (args, kwargs) = errors.unpack(message)
-            if what is EventHistoryResult:
+            if request_type is EventHistoryResult:
                 uri = errors.HISTORY_UNAVAILABLE
             try:
                 parts = (args[1:-1], b"") if BARE in encoded.sealed else (args, kwargs)
-                tail = originals.tail_of(self.form, message, parts) or self.form.tail(parts)
+                tail = originals.tail_of(self.serializer, message, parts) or self.serializer.tail(parts)
             except BadBody as error:
                 # The caller must still learn that its request failed.
-                tail = self.form.tail((msgspec.json.encode([str(error)]), b""))
-            self.write(self.form.write((8, CODES[what], request, dict(encoded.sealed), uri), tail))
-        elif what is m.Call:
+                tail = self.serializer.tail((msgspec.json.encode([str(error)]), b""))
+            self.write(self.serializer.write((8, CODES[request_type], request, dict(encoded.sealed), uri), tail))
+        elif request_type is m.Call:
             self.dealer.answered(request, encoded, detail)
-        elif what is m.Publish:
+        elif request_type is m.Publish:
             self.broker.published(request, detail, message)
-        elif what is EventHistoryResult:
+        elif request_type is EventHistoryResult:
             self.own.event(detail, encoded)
-        elif what is m.Subscribe:
+        elif request_type is m.Subscribe:
             self.broker.subscribed(request, detail)
-        elif what is m.Register:
+        elif request_type is m.Register:
             self.dealer.registered(request, detail)
         else:
-            self.say(CODES[what] + 1, request)
+            self.write_message(CODES[request_type] + 1, request)
 
     def silenced(self) -> None:
         """Suppress the GOODBYE or ABORT when the connection closes."""
@@ -290,13 +290,13 @@ class WampProtocol(DialectProtocol):
 
     def challenge(self, question: AuthChallenge) -> None:
         """Send CHALLENGE on behalf of an authenticator that has the client's secret or public key."""
-        self._handshake.question = question
-        self.say(4, question.method, question.extra)
+        self._handshake.challenge = question
+        self.write_message(4, question.method, question.extra)
 
     def unable(self, message: Message) -> str:
-        if message.flags & kinds.MORE and not self.dealer.takes_parts:
+        if message.flags & kinds.MORE and not self.dealer.progressive_calls:
             return "takes no streamed calls"
-        return "" if self.takes(seal_of(message)) else "does not support this payload passthru mode"
+        return "" if self.supports_passthru(seal_of(message)) else "does not support this payload passthru mode"
 
     def will_messages(self) -> Iterable[tuple[float, Message]]:
         """Return the messages to publish when the session ends, even after a GOODBYE. WAMP calls them testaments."""
@@ -311,32 +311,32 @@ class WampProtocol(DialectProtocol):
 
     # --- writing ----------------------------------------------------------------------------------------------------
 
-    def say(self, *elements: object) -> None:
+    def write_message(self, *elements: object) -> None:
         """Write a message that has no arguments."""
-        self.write(self.form.write(elements))
+        self.write(self.serializer.write(elements))
 
-    def put(
+    def write_with_payload(
         self, elements: tuple[object, ...], encoded: EncodedMessage, key: str | None = None, flags: int = 0
     ) -> bool:
         """Write a message with the arguments of ``encoded``. Return False if it is too large for the client."""
-        return self.write(self.form.write(elements, encoded.tail), key, flags)
+        return self.write(self.serializer.write(elements, encoded.tail), key, flags)
 
     def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
         """Write a serialized message. Return False if it is too large for the client."""
         self.line.write(data, b"", key, flags)
         return True
 
-    def refuse(self, what: type, request: int, uri: str, text: str) -> None:
+    def refuse(self, request_type: type, request: int, uri: str, text: str) -> None:
         """Reject a request with an ERROR message, without passing it to the core."""
-        self.say(8, CODES[what], request, {}, uri, [text])
+        self.write_message(8, CODES[request_type], request, {}, uri, [text])
 
-    def takes(self, seal: Mapping[str, str]) -> bool:
+    def supports_passthru(self, seal: Mapping[str, str]) -> bool:
         """Return whether the client announced support for this kind of opaque payload."""
         return not seal or (ENCRYPTED if BARE in seal else PASSED_THROUGH) in self.opens
 
     def ping(self) -> None:
         """Send a ping. The reply also confirms that everything before it has arrived."""
-        if self.session_state is None or self.session_state.ask():
+        if self.session_state is None or self.session_state.should_ping():
             self.write_ping()
 
     def write_ping(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 from relay.dialects.wamp import messages as m
 
-Asked = tuple[type, int, Any]
+PendingRequest = tuple[type, int, Any]
 """The message type, the client's request ID, and type-specific data for building the response."""
 
 CODES: defaultdict[type, int] = defaultdict(lambda: 48, {
@@ -25,22 +25,22 @@ class PendingRequests:
     They are keyed by sequence numbers that this class assigns, because clients may reuse their request IDs.
     """
 
-    __slots__ = ("_asked", "_seq")
+    __slots__ = ("_pending", "_seq")
 
     def __init__(self) -> None:
         self._seq = 0
-        self._asked: dict[int, Asked] = {}
+        self._pending: dict[int, PendingRequest] = {}
 
-    def ask(self, what: type, request: int, more: Any = None) -> int:
+    def add(self, request_type: type, request: int, more: Any = None) -> int:
         """Record a request and return its sequence number for the core."""
         self._seq += 1
-        self._asked[self._seq] = (what, request, more)
+        self._pending[self._seq] = (request_type, request, more)
         return self._seq
 
-    def look(self, seq: int) -> Asked | None:
+    def get(self, seq: int) -> PendingRequest | None:
         """Return a pending request without removing it, or None."""
-        return self._asked.get(seq)
+        return self._pending.get(seq)
 
-    def end(self, seq: int) -> Asked | None:
+    def pop(self, seq: int) -> PendingRequest | None:
         """Remove and return a pending request, or return None."""
-        return self._asked.pop(seq, None)
+        return self._pending.pop(seq, None)

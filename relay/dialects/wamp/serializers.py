@@ -141,21 +141,21 @@ FLOAT_IDS_FROM: Final = 2**32
 """wampy.js encodes integers from this value upwards as floats."""
 
 
-def tail_of(form: Serializer, message: Message, bare: bool = False) -> Tail:
+def tail_of(serializer: Serializer, message: Message, bare: bool = False) -> Tail:
     """Serialize any message's body as args and kwargs. Raises ``BadBody`` if it does not match its codec.
 
     With ``bare``, the body is sent as args itself instead of inside a list.
     """
     # Fast path: the body has just arrived from another JSON client.
-    if message.body is NEWEST.body and form is JSON and message.codec == NEWEST.codec and not bare:
+    if message.body is NEWEST.body and serializer is JSON and message.codec == NEWEST.codec and not bare:
         return NEWEST.tail
     if not message.body and not message.codec:
         return NO_TAIL
-    if message.codec == kinds.MSGPACK and form is MSGPACK and not bare:
+    if message.codec == kinds.MSGPACK and serializer is MSGPACK and not bare:
         decode_body(message.body, message.codec)  # A malformed body would make the client disconnect.
         return 1, b"\x91" + message.body
     args, kwargs = payload.unpack(message)
-    return form.tail((args[1:-1], b"") if bare else (args, kwargs))
+    return serializer.tail((args[1:-1], b"") if bare else (args, kwargs))
 
 
 class MsgPackSerializer:
@@ -269,8 +269,8 @@ class CborSerializer(MsgPackSerializer):
             at = _payload_index(value[0], len(value))
             head = _plain(value[:at]) if floats else value[:at]
             message = self._decode(msgspec.msgpack.encode(head, enc_hook=_untagged))
-            given = zip(("args", "kwargs"), value[at:], strict=False)
-            return msgspec.structs.replace(message, **{name: _CborValue(each, floats) for name, each in given})
+            pairs = zip(("args", "kwargs"), value[at:], strict=False)
+            return msgspec.structs.replace(message, **{name: _CborValue(each, floats) for name, each in pairs})
         except (EOFError, *FAULTS) as error:
             raise RemoteProtocolError(f"invalid WAMP message: {error.__cause__ or error}") from None
 

@@ -80,7 +80,7 @@ class EventHistoryResult(msgspec.Struct):
     request: int
     entry: MatchEntry
     topic: str
-    most: int
+    limit: int
     until_ms: float
     found: list[Any] = msgspec.field(default_factory=list)
 
@@ -117,8 +117,8 @@ class SessionProcedures:
         return [(SCOPES[scope], message) for scope, message in self.testaments]
 
     def _add(self, message: Call) -> Requested:
-        given = self._parameters(message, Testament)
-        _check_scope(given.scope)
+        arguments = self._parameters(message, Testament)
+        _check_scope(arguments.scope)
         limits = self.wamp.setting.listener.wamp
         if len(self.testaments) >= limits.testaments_max:
             raise BadBody(f"a session has at most {limits.testaments_max} testaments (wamp.testaments_max)")
@@ -127,53 +127,55 @@ class SessionProcedures:
             text = f"the testaments of a session have at most {limits.testament_bytes_max} bytes"
             raise BadBody(f"{text} (wamp.testament_bytes_max)")
         try:
-            body, codec = payload.pack(bytes(given.args), bytes(given.kwargs))
+            body, codec = payload.pack(bytes(arguments.args), bytes(arguments.kwargs))
         except msgspec.DecodeError as error:
             raise BadBody(f"{ADD_TESTAMENT}: {error}") from None
-        options = given.publish_options or NO_OPTIONS
-        self.testaments.append((given.scope, self.wamp.broker.made(name_of(given.topic), options, body, codec)))
+        options = arguments.publish_options or NO_OPTIONS
+        self.testaments.append(
+            (arguments.scope, self.wamp.broker.build_publish(name_of(arguments.topic), options, body, codec))
+        )
         self._sizes.append(size)
         self.wamp.line.changed()
-        self.wamp.say(50, message.request, {})
+        self.wamp.write_message(50, message.request, {})
         return NOTHING
 
     def _flush(self, message: Call) -> Requested:
         scope = self._parameters(message, FlushTestaments).scope
         _check_scope(scope)
-        kept = [place for place, (each, _) in enumerate(self.testaments) if each != scope]
-        count = len(self.testaments) - len(kept)
-        self.testaments = [self.testaments[place] for place in kept]
-        self._sizes = [self._sizes[place] for place in kept]
+        remaining = [index for index, (each, _) in enumerate(self.testaments) if each != scope]
+        count = len(self.testaments) - len(remaining)
+        self.testaments = [self.testaments[index] for index in remaining]
+        self._sizes = [self._sizes[index] for index in remaining]
         self.wamp.line.changed()
-        self.wamp.say(50, message.request, {}, [count])
+        self.wamp.write_message(50, message.request, {}, [count])
         return NOTHING
 
     def _events(self, message: Call) -> Requested:
-        given = self._parameters(message, GetEvents)
-        entry = self.wamp.broker.topics.get(given.subscription)
+        arguments = self._parameters(message, GetEvents)
+        entry = self.wamp.broker.topics.get(arguments.subscription)
         if entry is None:
             self.wamp.refuse(Call, message.request, errors.NO_SUCH_SUBSCRIPTION, "no such subscription")
             return NOTHING
-        if entry.match != EXACT and not given.topic:
+        if entry.match != EXACT and not arguments.topic:
             raise BadBody(f"{entry.uri!r} is a pattern, but history is kept per topic; select one with topic=")
-        name = name_of(given.topic) if given.topic else entry.name
-        if not entry.takes(name):
-            raise BadBody(f"topic: {given.topic!r} is not one of {entry.uri!r}")
-        after = max(given.after_publication % OFFSETS, given.from_publication % OFFSETS - 1, 0)
+        name = name_of(arguments.topic) if arguments.topic else entry.name
+        if not entry.matches(name):
+            raise BadBody(f"topic: {arguments.topic!r} is not one of {entry.uri!r}")
+        after = max(arguments.after_publication % OFFSETS, arguments.from_publication % OFFSETS - 1, 0)
         before = min(each for each in (
-            given.before_publication % OFFSETS or OFFSETS, (given.until_publication % OFFSETS or OFFSETS) + 1,
+            arguments.before_publication % OFFSETS or OFFSETS, (arguments.until_publication % OFFSETS or OFFSETS) + 1,
         ))  # fmt: skip
-        since = max(_ms(given.from_time, 0), _ms(given.after_time, -1) + 1)
-        until = min(_ms(given.until_time, math.inf), _ms(given.before_time, math.inf) - 1)
-        most = max(1, given.limit)
+        since = max(_ms(arguments.from_time, 0), _ms(arguments.after_time, -1) + 1)
+        until = min(_ms(arguments.until_time, math.inf), _ms(arguments.before_time, math.inf) - 1)
+        limit = max(1, arguments.limit)
         options = HistoryOptions(
-            after=after, before=before if before < OFFSETS else 0, since_time=int(since), backwards=given.reverse,
-            limit=most if until == math.inf else SCAN_MAX,
+            after=after, before=before if before < OFFSETS else 0, since_time=int(since), backwards=arguments.reverse,
+            limit=limit if until == math.inf else SCAN_MAX,
             fresh=True,  # WAMP has no way to mark a page as stale.
         )  # fmt: skip
-        events = EventHistoryResult(message.request, entry, uri_of(name), most, until)
+        events = EventHistoryResult(message.request, entry, uri_of(name), limit, until)
         return (
-            write(kinds.HISTORY, options, self.wamp.requests.ask(EventHistoryResult, message.request, events), name),
+            write(kinds.HISTORY, options, self.wamp.requests.add(EventHistoryResult, message.request, events), name),
         )
 
     def event(self, events: EventHistoryResult, encoded: EncodedMessage) -> None:
@@ -182,12 +184,14 @@ class SessionProcedures:
         if not message.flags & kinds.MORE:
             text = msgspec.json.encode([events.found])
             try:
-                self.wamp.write(self.wamp.form.write((50, events.request, {}), self.wamp.form.tail((text, b""))))
+                self.wamp.write(
+                    self.wamp.serializer.write((50, events.request, {}), self.wamp.serializer.tail((text, b"")))
+                )
             except BadBody as error:
                 self.wamp.refuse(Call, events.request, errors.URIS[error.code], str(error))
             return
         accepted_at = message.get(kinds.ACCEPTED_AT, 0)
-        if len(events.found) >= events.most or accepted_at > events.until_ms:
+        if len(events.found) >= events.limit or accepted_at > events.until_ms:
             return
         try:
             args, kwargs = payload.unpack(message)
@@ -201,12 +205,12 @@ class SessionProcedures:
 
     def _parameters(self, message: Call, type_: Any) -> Any:
         """Bind a call's positional and keyword arguments to the fields of ``type_``. Raises ``BadBody``."""
-        (args, kwargs), _ = self.wamp.form.convert(message.args, message.kwargs)
+        (args, kwargs), _ = self.wamp.serializer.convert(message.args, message.kwargs)
         try:
             values = msgspec.json.decode(args or b"[]", type=list[Raw])
             named = msgspec.json.decode(kwargs or b"{}", type=dict[str, Raw])
-            given = dict(zip(type_.__struct_fields__, values, strict=False)) | named
-            return msgspec.json.decode(msgspec.json.encode(given), type=type_)
+            arguments = dict(zip(type_.__struct_fields__, values, strict=False)) | named
+            return msgspec.json.decode(msgspec.json.encode(arguments), type=type_)
         except msgspec.DecodeError as error:
             raise BadBody(f"{message.procedure}: {error}") from None
 

@@ -34,7 +34,7 @@ class WampSessionState:
         _seen: The highest position written on any connection.
     """
 
-    __slots__ = ("_asked", "_received", "_seen", "broker", "dealer", "own", "position", "requests", "token")
+    __slots__ = ("_ping_position", "_received", "_seen", "broker", "dealer", "own", "position", "requests", "token")
 
     def __init__(self, broker: Broker, dealer: Dealer, own: SessionProcedures, requests: PendingRequests) -> None:
         self.broker = broker
@@ -45,7 +45,7 @@ class WampSessionState:
         self.position = 0
         self._seen = 0
         self._received = 0
-        self._asked: int | None = None
+        self._ping_position: int | None = None
 
     @property
     def received(self) -> int:
@@ -55,9 +55,9 @@ class WampSessionState:
     def resumed(self) -> None:
         """Prepare for the core to replay the session frames, starting with the oldest that no pong has confirmed."""
         self.position = self._received
-        self._asked = None
+        self._ping_position = None
 
-    def takes(self, message: Message) -> bool:
+    def count_frame(self, message: Message) -> bool:
         """Count the next session frame, and return whether it should be written."""
         self.position += 1
         if self.position > self._seen:
@@ -70,18 +70,18 @@ class WampSessionState:
         self.position += frames
         self._seen = max(self._seen, self.position)
 
-    def ask(self) -> bool:
+    def should_ping(self) -> bool:
         """Return whether to send a ping now.
 
         If so, also record how many frames the ping's pong will confirm.
         """
-        if self._asked is not None:
+        if self._ping_position is not None:
             return False
-        self._asked = self.position
+        self._ping_position = self.position
         return True
 
     def answered(self) -> bool:
         """Record a pong. Return True if frames were sent after its ping, so that another ping is needed."""
-        if self._asked is not None:
-            self._received, self._asked = self._asked, None
+        if self._ping_position is not None:
+            self._received, self._ping_position = self._ping_position, None
         return self.position > self._received

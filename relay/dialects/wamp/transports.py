@@ -50,19 +50,19 @@ WHOLE: Final = 8
 class JsonMessage(EncodedMessage):
     """An outgoing message serialized as JSON."""
 
-    form = serializers.JSON
+    serializer = serializers.JSON
 
 
 class MsgPackMessage(EncodedMessage):
     """An outgoing message serialized as MessagePack."""
 
-    form = serializers.MSGPACK
+    serializer = serializers.MSGPACK
 
 
 class CborMessage(EncodedMessage):
     """An outgoing message serialized as CBOR."""
 
-    form = serializers.CBOR
+    serializer = serializers.CBOR
 
 
 class WampJson(WampProtocol):
@@ -70,7 +70,7 @@ class WampJson(WampProtocol):
 
     name = "wamp.json"
     text = True
-    form = serializers.JSON
+    serializer = serializers.JSON
     encode = JsonMessage
 
 
@@ -78,7 +78,7 @@ class WampMsgPack(WampProtocol):
     """MessagePack over WebSocket, with one message per binary frame."""
 
     name = "wamp.msgpack"
-    form = serializers.MSGPACK
+    serializer = serializers.MSGPACK
     encode = MsgPackMessage
 
 
@@ -86,7 +86,7 @@ class WampCbor(WampProtocol):
     """CBOR over WebSocket, with one message per binary frame."""
 
     name = "wamp.cbor"
-    form = serializers.CBOR
+    serializer = serializers.CBOR
     encode = CborMessage
 
 
@@ -159,16 +159,16 @@ class WampCborBatched(Batched, WampCbor):
 
 
 class RawSocket(WampProtocol):
-    """The WAMP RawSocket transport. ``serializer`` is the serializer's number in the handshake."""
+    """The WAMP RawSocket transport. ``serializer_id`` is the serializer's number in the handshake."""
 
-    serializer = 0
+    serializer_id = 0
     own_pings = True
     common = 0
 
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
         self._data = bytearray()
-        self._shaken = False
+        self._handshake_done = False
         self._limit = 0
 
     def receive(self, data: bytes) -> Iterator[Message]:
@@ -177,7 +177,7 @@ class RawSocket(WampProtocol):
         at, size = 0, len(data)
         try:
             # Fast path: messages usually arrive complete.
-            while not waiting and self._shaken and size - at > 4 and not data[at]:
+            while not waiting and self._handshake_done and size - at > 4 and not data[at]:
                 end = at + 4 + int.from_bytes(data[at + 1 : at + 4])
                 if end > size or end - at > self.frame_bytes_max:
                     break
@@ -188,10 +188,10 @@ class RawSocket(WampProtocol):
             if at == size:
                 return
             waiting += data[at:] if at else data
-            if not self._shaken:
+            if not self._handshake_done:
                 if len(waiting) < 4:
                     return
-                self._shake(bytes(waiting[:4]))
+                self._handle_raw_handshake(bytes(waiting[:4]))
                 del waiting[:4]
             while len(waiting) >= 4 and self.failed is None:
                 type_, length = waiting[0], int.from_bytes(waiting[1:4])
@@ -236,13 +236,13 @@ class RawSocket(WampProtocol):
         head = bytes((type_ | WHOLE, 0, 0, 0)) if size == LONGEST else type_.to_bytes(1) + size.to_bytes(3)
         self.line.write(head, data, key, flags)
 
-    def _shake(self, head: bytes) -> None:
+    def _handle_raw_handshake(self, head: bytes) -> None:
         """Accept the RawSocket handshake, or reject it and raise ``RemoteProtocolError``."""
         self._limit = 2 ** (9 + (head[1] >> 4))
         refusal = 0
         if head[2:] != b"\0\0":
             refusal = RESERVED
-        elif not self.serializer:
+        elif not self.serializer_id:
             refusal = NOT_SUPPORTED
         elif self._limit < WELCOME_FITS:
             refusal = TOO_SMALL
@@ -250,32 +250,32 @@ class RawSocket(WampProtocol):
             self.silenced()
             self.line.write(bytes((MAGIC, refusal << 4, 0, 0)))
             raise RemoteProtocolError(f"RawSocket handshake rejected with error code {refusal}")
-        self._shaken = True
+        self._handshake_done = True
         if self._limit == LONGEST and self.setting.limits.frame_bytes_max * 2 < LONGEST:
             self.common = FRAME  # No message can exceed the client's limit.
-        most = min(self.setting.limits.frame_bytes_max, LONGEST).bit_length() - 1
-        self.line.write(bytes((MAGIC, (most - 9) << 4 | self.serializer, 0, 0)))
+        limit = min(self.setting.limits.frame_bytes_max, LONGEST).bit_length() - 1
+        self.line.write(bytes((MAGIC, (limit - 9) << 4 | self.serializer_id, 0, 0)))
 
 
 class RawJson(RawSocket, WampJson):
     """JSON over RawSocket."""
 
     name = "wamp.raw.json"
-    serializer = SERIALIZERS["json"]
+    serializer_id = SERIALIZERS["json"]
 
 
 class RawMsgPack(RawSocket, WampMsgPack):
     """MessagePack over RawSocket."""
 
     name = "wamp.raw.msgpack"
-    serializer = SERIALIZERS["msgpack"]
+    serializer_id = SERIALIZERS["msgpack"]
 
 
 class RawCbor(RawSocket, WampCbor):
     """CBOR over RawSocket."""
 
     name = "wamp.raw.cbor"
-    serializer = SERIALIZERS["cbor"]
+    serializer_id = SERIALIZERS["cbor"]
 
 
 class RawUnsupported(RawSocket, WampJson):
@@ -293,6 +293,6 @@ PROTOCOLS: Final[dict[str, type[WampProtocol]]] = {
 }  # fmt: skip
 
 
-def machine(name: str, setting: ListenerSettings) -> WampProtocol:
+def build_protocol(name: str, setting: ListenerSettings) -> WampProtocol:
     """Create the protocol object for a connection that uses the registry entry ``name``."""
     return PROTOCOLS[name](setting)

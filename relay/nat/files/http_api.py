@@ -117,13 +117,13 @@ class FileHttpApi:
         return Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 
     async def _create(self, request: Request) -> Response:
-        who, repository, metadata = await self._authenticate(request), self._store, _metadata(request)
+        identity, repository, metadata = await self._authenticate(request), self._store, _metadata(request)
         size, keep_s = _number(request.get(b"upload-length"), "Upload-Length"), metadata.get("keep_s", "0").encode()
         name = safe_file_name(metadata.get("filename") or metadata.get("name", ""))
-        to = metadata.get("to", who.user)
-        await self._approve(who, to)
+        to = metadata.get("to", identity.user)
+        await self._approve(identity, to)
         header = request.all(b"upload-metadata").decode("latin-1")
-        stored = await repository.begin(who, to, name, size, "", _number(keep_s, "keep_s"), header)
+        stored = await repository.begin(identity, to, name, size, "", _number(keep_s, "keep_s"), header)
         headers = []
         if request.media_type == DATA:
             headers.append(await self._receive(request, stored, 0))
@@ -178,10 +178,10 @@ class FileHttpApi:
         return stored
 
     async def _delete(self, request: Request) -> Response:
-        who, repository = await self._authenticate(request), self._store
+        identity, repository = await self._authenticate(request), self._store
         stored = repository.files.get(request.rest)
         await repository.remove(
-            repository.find(who, request.rest, sending=stored is not None and not stored.record.whole)
+            repository.find(identity, request.rest, sending=stored is not None and not stored.record.whole)
         )
         return Response(status=HTTPStatus.NO_CONTENT)
 
@@ -199,11 +199,11 @@ class FileHttpApi:
         headers = [*INERT, (b"ETag", tag), (b"Content-Disposition", b"attachment; filename*=UTF-8''" + name)]
         if tags.has(request, tag):
             return Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
-        wanted = _range(request.all(b"range"), record.size) if request.get(b"if-range") in (None, tag) else None
-        if wanted is None:
+        byte_range = _range(request.all(b"range"), record.size) if request.get(b"if-range") in (None, tag) else None
+        if byte_range is None:
             return Response(_pieces(repository, stored, range(record.size)), headers=headers, length=record.size)
-        headers.append((b"Content-Range", b"bytes %d-%d/%d" % (wanted[0], wanted[-1], record.size)))
-        return Response(_pieces(repository, stored, wanted), HTTPStatus.PARTIAL_CONTENT, headers, len(wanted))
+        headers.append((b"Content-Range", b"bytes %d-%d/%d" % (byte_range[0], byte_range[-1], record.size)))
+        return Response(_pieces(repository, stored, byte_range), HTTPStatus.PARTIAL_CONTENT, headers, len(byte_range))
 
 
 def _query(stored: StoredFile) -> bytes:
@@ -216,10 +216,10 @@ def _append(offset: int, data: bytes, part: PartialFile) -> None:
     part.append(data)
 
 
-async def _pieces(repository: FileRepository, stored: StoredFile, wanted: range) -> AsyncGenerator[bytes, None]:
-    for offset in wanted[::PIECE_BYTES]:
+async def _pieces(repository: FileRepository, stored: StoredFile, byte_range: range) -> AsyncGenerator[bytes, None]:
+    for offset in byte_range[::PIECE_BYTES]:
         try:
-            yield await repository.read(stored, offset, min(PIECE_BYTES, wanted.stop - offset))
+            yield await repository.read(stored, offset, min(PIECE_BYTES, byte_range.stop - offset))
         except errors.NotFound:  # deleted during the download; the short body closes the connection
             return
 
@@ -235,17 +235,17 @@ def _range(header: bytes, size: int) -> range | None:
         return None
     first, last = found.groups()
     if first:
-        wanted = range(int(first), min(size, int(last) + 1) if last else size)
+        byte_range = range(int(first), min(size, int(last) + 1) if last else size)
     else:
-        wanted = range(max(0, size - int(last)), size)
-    if not wanted:
+        byte_range = range(max(0, size - int(last)), size)
+    if not byte_range:
         raise HttpError(416, f"the file has {size} bytes", [(b"Content-Range", b"bytes */%d" % size)])
-    return wanted
+    return byte_range
 
 
-def _number(value: bytes | None, what: str) -> int:
+def _number(value: bytes | None, header_name: str) -> int:
     if value is None or not _NUMBER.fullmatch(value):
-        raise HttpError(HTTPStatus.BAD_REQUEST, f"{what} must be a whole number")
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"{header_name} must be a whole number")
     return int(value)
 
 

@@ -21,7 +21,7 @@ from typing import Any, Final
 from relay.errors import BadBody, LimitExceeded, Refused, RelayError
 from relay.wire.files import CHUNK_BYTES, HASH_BYTES, ChunkPart, chunk_bytes, chunks_of
 
-BEGUN_MAX: Final = 64
+PARTIAL_CHUNKS_MAX: Final = 64
 """The maximum number of partly received chunks to track. At the limit, the oldest is discarded."""
 _NONE: Final = bytes(HASH_BYTES)
 
@@ -43,10 +43,10 @@ def _of_disk(error: OSError) -> RelayError:
     return Refused(f"the receiver cannot write the file: {error.strerror}")
 
 
-def check_room(folder: Path, size: int) -> None:
+def check_free_space(directory: Path, size: int) -> None:
     """Raise ``LimitExceeded`` unless ``size`` bytes of disk space are free."""
     with disk():
-        if shutil.disk_usage(folder).free < size:
+        if shutil.disk_usage(directory).free < size:
             raise LimitExceeded("the receiver's disk has no room for the file", temporary=False)
 
 
@@ -84,7 +84,7 @@ class PartialFile:
         self.path = path
         self.size = size
         self.done = 0
-        self._begun: dict[int, tuple[int, Any]] = {}
+        self._partial_chunks: dict[int, tuple[int, Any]] = {}
         """The byte count and running hash of each partly received chunk."""
         with disk():
             self._descriptor = open_plain(path, os.O_RDWR | os.O_CREAT)
@@ -112,7 +112,7 @@ class PartialFile:
             raise BadBody(f"the sender sends more than the {self.size} bytes that it has offered")
         if self.has(chunk):
             return
-        at, running = self._begun.pop(chunk, (0, None))
+        at, running = self._partial_chunks.pop(chunk, (0, None))
         if not piece.offset:
             running = hashlib.sha256()
         elif piece.offset != at:
@@ -120,9 +120,9 @@ class PartialFile:
         running.update(piece.data)
         self._put(piece.data, chunk * CHUNK_BYTES + piece.offset)
         if end < chunk_bytes(self.size, chunk):
-            self._begun[chunk] = end, running
-            if len(self._begun) > BEGUN_MAX:
-                del self._begun[next(iter(self._begun))]
+            self._partial_chunks[chunk] = end, running
+            if len(self._partial_chunks) > PARTIAL_CHUNKS_MAX:
+                del self._partial_chunks[next(iter(self._partial_chunks))]
             return
         digest = running.digest()
         if piece.digest not in (None, digest):
@@ -134,7 +134,7 @@ class PartialFile:
     @property
     def offset(self) -> int:
         """The number of bytes received, for a file that is written with ``append``."""
-        return self.done + self._begun.get(self.done // CHUNK_BYTES, (0,))[0]
+        return self.done + self._partial_chunks.get(self.done // CHUNK_BYTES, (0,))[0]
 
     def append(self, data: bytes) -> None:
         """Write the next bytes of a sequential upload that has no chunk hashes."""

@@ -22,7 +22,7 @@ from relay import errors
 from relay.config.file_store import FileStore
 from relay.core.authorization import require
 from relay.core.identity import Identity
-from relay.nat.files.partial_file import PartialFile, check_room, disk, open_plain
+from relay.nat.files.partial_file import PartialFile, check_free_space, disk, open_plain
 from relay.util.atomic_write import TEMPORARY_SUFFIX, atomic_write
 from relay.wire.files import StoredFileInfo, check_file_name
 
@@ -97,14 +97,14 @@ class FileRepository:
     def __init__(
         self,
         config: FileStore,
-        folder: Path,
+        directory: Path,
         in_thread: InThread,
         unix_time: Callable[[], float],
         arrived: Callable[[FileMetadata], object],
     ) -> None:
         self.config = config
         self.files: dict[str, StoredFile] = {}
-        self._directory = folder
+        self._directory = directory
         self._in_thread = in_thread
         self._unix_time = unix_time
         self._arrived = arrived
@@ -122,18 +122,22 @@ class FileRepository:
                 log.error("{path} cannot be read, so its file is not served: {error}", path=str(path), error=str(error))
 
     async def begin(
-        self, who: Identity, to: str, name: str, size: int, root: str, keep_s: float, tus_metadata: str = ""
+        self, identity: Identity, to: str, name: str, size: int, root: str, keep_s: float, tus_metadata: str = ""
     ) -> StoredFile:
         """Start an upload.
 
-        If the file's hash (``root``) is given and ``who`` has already offered the same file, return the existing upload
-        instead.
+        If the file's hash (``root``) is given and ``identity`` has already offered the same file, return the existing
+        upload instead.
         """
         check_file_name(name)
         if not to:
             raise errors.BadBody("a stored file needs a recipient; set `to`")
-        require(who.permissions, "push", "user", to)
-        own = [each for each in self.files.values() if (each.record.realm, each.record.sender) == (who.realm, who.user)]
+        require(identity.permissions, "push", "user", to)
+        own = [
+            each
+            for each in self.files.values()
+            if (each.record.realm, each.record.sender) == (identity.realm, identity.user)
+        ]
         for each in own:
             record = each.record
             if root and (record.to, record.name, record.size, record.root) == (to, name, size, root):
@@ -142,38 +146,42 @@ class FileRepository:
         config, id_, key = self.config, os.urandom(8).hex(), os.urandom(16).hex()
         keep_s = min(keep_s or config.keep_s_max, config.keep_s_max)
         expires_at = self._unix_time() + config.unfinished_s
-        record = FileMetadata(id_, key, who.realm, who.user, to, name, size, root, keep_s, expires_at)
+        record = FileMetadata(id_, key, identity.realm, identity.user, to, name, size, root, keep_s, expires_at)
         record.tus_metadata = tus_metadata
         stored = self.files[id_] = StoredFile(record)
         promised = sum(each.record.size - (each.part.done if each.part else 0) for each in self._open)
 
-        def make() -> None:
-            check_room(self._directory, size + promised + config.free_bytes_min)
+        def create() -> None:
+            check_free_space(self._directory, size + promised + config.free_bytes_min)
             self._save(stored.record)
 
         try:
-            await self._run(stored, make)
+            await self._run(stored, create)
         except errors.RelayError:
             self.files.pop(id_, None)
             raise
         return stored
 
-    def find(self, who: Identity, id_: str, sending: bool = False) -> StoredFile:
-        """Return the complete file with the ID ``id_``, provided that ``who`` is its sender or recipient.
+    def find(self, identity: Identity, id_: str, sending: bool = False) -> StoredFile:
+        """Return the complete file with the ID ``id_``, provided that ``identity`` is its sender or recipient.
 
-        If ``sending`` is true, the file must have been sent by ``who``, and it may be incomplete.
+        If ``sending`` is true, the file must have been sent by ``identity``, and it may be incomplete.
         """
         stored = self.files.get(id_)
-        if stored is not None and stored.record.realm == who.realm:
+        if stored is not None and stored.record.realm == identity.realm:
             record = stored.record
-            if (who.user == record.sender) if sending else (record.whole and who.user in (record.sender, record.to)):
+            if (
+                (identity.user == record.sender)
+                if sending
+                else (record.whole and identity.user in (record.sender, record.to))
+            ):
                 return stored
         raise errors.NotFound(f"there is no stored file {id_!r} for this user; it may have expired")
 
-    def waiting(self, who: Identity) -> list[StoredFileInfo]:
-        """List the complete files addressed to ``who``, in order of expiry."""
+    def waiting(self, identity: Identity) -> list[StoredFileInfo]:
+        """List the complete files addressed to ``identity``, in order of expiry."""
         records = [each.record for each in self.files.values()]
-        found = [each for each in records if each.whole and (each.realm, each.to) == (who.realm, who.user)]
+        found = [each for each in records if each.whole and (each.realm, each.to) == (identity.realm, identity.user)]
         return [each.shown() for each in sorted(found, key=lambda each: each.expires_at)[:LIST_MAX]]
 
     async def write(self, stored: StoredFile, work: Callable[[PartialFile], T]) -> T:
@@ -281,9 +289,11 @@ class FileRepository:
             (len(all_files) + 1, config.files_max, "files", "files_max"),
             (sum(each.record.size for each in all_files) + size, config.bytes_max, "bytes", "bytes_max"),
         )  # fmt: skip
-        for wanted, most, what, setting in limits:
-            if wanted > most:
-                raise errors.LimitExceeded(f"the node stores at most {most} {what} (files.{setting})", temporary=False)
+        for needed, limit, description, setting in limits:
+            if needed > limit:
+                raise errors.LimitExceeded(
+                    f"the node stores at most {limit} {description} (files.{setting})", temporary=False
+                )
 
     async def _close(self, stored: StoredFile) -> None:
         self._open.discard(stored)

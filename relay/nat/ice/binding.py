@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import stun
-from relay.nat.ice.stun import Place, StunMessage
+from relay.nat.ice.stun import HostPort, StunMessage
 
 AMPLIFICATION_MAX: Final = 3
 CHANGE_HOST: Final = 4
@@ -25,8 +25,8 @@ class AlternateAddresses(NamedTuple):
     The two addresses differ in both host and port.
     """
 
-    own: Place
-    other: Place
+    own: HostPort
+    other: HostPort
 
 
 class BindingResponse(NamedTuple):
@@ -36,17 +36,17 @@ class BindingResponse(NamedTuple):
     """
 
     datagram: bytes
-    to: Place
-    origin: Place | None = None
+    to: HostPort
+    origin: HostPort | None = None
 
 
-def answer(datagram: bytes, source: Place) -> bytes | None:
+def answer(datagram: bytes, source: HostPort) -> bytes | None:
     """Return the response to ``datagram``, or None to ignore it. Use this if the server has only one address."""
     response = answer_at(datagram, source, None)
     return None if response is None else response.datagram
 
 
-def answer_at(datagram: bytes, source: Place, own_addresses: AlternateAddresses | None) -> BindingResponse | None:
+def answer_at(datagram: bytes, source: HostPort, own_addresses: AlternateAddresses | None) -> BindingResponse | None:
     """Return the response to ``datagram``, or None to ignore it.
 
     ``own_addresses`` contains the server's two addresses, or is None if the server has only one.

@@ -36,9 +36,9 @@ from relay.nat.ice import stun
 from relay.nat.ice.address_policy import scope_of
 from relay.nat.ice.nat_detection import STEP_MAX, NatProfile
 from relay.nat.ice.strategies import Method
-from relay.nat.ice.stun import Place, StunMessage
+from relay.nat.ice.stun import HostPort, StunMessage
 
-Word = Literal["opened", "many", "done", "missed"]
+PunchSignal = Literal["opened", "many", "done", "missed"]
 
 ROUND_TICKS: Final = (0, 1, 2, 4, 8, 16, 32)
 BIRTHDAY_TICK: Final = 8
@@ -51,7 +51,7 @@ QUIET_TICKS: Final = 20
 BACK_TICKS: Final = 4
 """Once a probe has arrived from an address, that address is probed repeatedly, this many ticks apart."""
 LOCAL_MAX: Final = 4
-HEARD_MAX: Final = 8
+PROBE_SOURCES_MAX: Final = 8
 PREDICTED: Final = 20
 SOCKETS: Final = 384
 PROBES_MAX: Final = 1024
@@ -72,13 +72,13 @@ class PunchIO(Protocol):
     Sockets are identified by numbers. Socket 0 is the socket that was used for NAT detection.
     """
 
-    def send(self, socket: int, datagram: bytes, place: Place, life: int) -> None:
-        """Send a datagram to the address ``place``. ``life`` is the TTL, or 0 for the default."""
+    def send(self, socket: int, datagram: bytes, address: HostPort, ttl: int) -> None:
+        """Send a datagram to the address ``address``. ``ttl`` is the TTL, or 0 for the default."""
 
     def more(self, count: int) -> range:
         """Open up to ``count`` more sockets and return their numbers."""
 
-    def say(self, word: Word) -> None:
+    def say(self, signal: PunchSignal) -> None:
         """Send a signal to the peer through the node."""
 
 
@@ -92,7 +92,7 @@ class PeerCandidates:
     name: str
     key: bytes
     profile: NatProfile
-    local: tuple[Place, ...] = ()
+    local: tuple[HostPort, ...] = ()
 
 
 @attrs.frozen
@@ -101,41 +101,41 @@ class PunchPlan:
 
     Attributes:
         seen: The peer's address as the node sees it, or '' to forbid guessing ports.
-        life: The TTL of the opening probes (see ``NatDetector``).
+        ttl: The TTL of the opening probes (see ``NatDetector``).
     """
 
     calling: bool
     method: Method
     seen: str
-    life: int
+    ttl: int
 
 
 @attrs.frozen
 class PunchResult:
-    """A working path from ``socket`` to the peer's address, ``place``.
+    """A working path from ``socket`` to the peer's address, ``address``.
 
-    ``how`` is the method that found the path: dial, predict or birthday.
+    ``method`` is the method that found the path: dial, predict or birthday.
     """
 
     socket: int
-    place: Place
-    how: str
+    address: HostPort
+    method: str
 
 
-def named_places(own: PeerCandidates, other: PeerCandidates) -> list[Place]:
+def candidate_addresses(own: PeerCandidates, other: PeerCandidates) -> list[HostPort]:
     """Return those of the peer's candidate addresses that are safe to probe.
 
     A private address qualifies only if the peer may be on the same network. A loopback address qualifies only if one of
     this side's own addresses is a loopback address. Link-local addresses never qualify.
     """
-    here, there = own.profile.outside, other.profile.outside
+    own_external, peer_external = own.profile.outside, other.profile.outside
     allowed = {"public", "private"}
     if any(scope_of(host) == "machine" for host, _ in own.local):
         allowed.add("machine")
-    near = here is None or there is None or here[0] == there[0]
+    near = own_external is None or peer_external is None or own_external[0] == peer_external[0]
     local = [each for each in other.local[:LOCAL_MAX] if near or scope_of(each[0]) == "public"]
-    places = dict.fromkeys(local if there is None else [*local, there])
-    return [each for each in places if scope_of(each[0]) in allowed and PORT_MIN <= each[1] <= PORT_MAX]
+    addresses = dict.fromkeys(local if peer_external is None else [*local, peer_external])
+    return [each for each in addresses if scope_of(each[0]) in allowed and PORT_MIN <= each[1] <= PORT_MAX]
 
 
 class HolePuncher:
@@ -146,23 +146,23 @@ class HolePuncher:
         own: PeerCandidates,
         other: PeerCandidates,
         plan: PunchPlan,
-        outlet: PunchIO,
+        io: PunchIO,
         random: Callable[[int], bytes],
     ) -> None:
         self.found: PunchResult | None = None
         self._own = own
         self._other = other
         self._plan = plan
-        self._outlet = outlet
+        self._io = io
         self._random = random
-        named, outside = named_places(own, other), other.profile.outside
+        named, outside = candidate_addresses(own, other), other.profile.outside
         self._guessed = outside if outside is not None and outside in named and outside[0] == plan.seen else None
         # Predicted ports go first, because a local stepping NAT advances its port for each new destination.
         self._targets = list(dict.fromkeys((*self._predicted(), *named)))
         self._pending: dict[bytes, int] = {}
-        self._probe_sources: dict[tuple[int, Place], None] = {}
-        self._signals_sent: set[Word] = set()
-        self._signals_received: set[Word] = set()
+        self._probe_sources: dict[tuple[int, HostPort], None] = {}
+        self._signals_sent: set[PunchSignal] = set()
+        self._signals_received: set[PunchSignal] = set()
         self._tried: set[int] = set()
         self._ticks = 0
         self._quiet = 0
@@ -174,15 +174,15 @@ class HolePuncher:
 
     def start(self) -> None:
         """Open the local NAT with low-TTL probes."""
-        for place in self._targets:
-            self._probe(0, place, self._plan.life)
+        for address in self._targets:
+            self._probe(0, address, self._plan.ttl)
         self._signal("opened")
 
-    def told(self, word: Word) -> None:
+    def signal_received(self, signal: PunchSignal) -> None:
         """Handle a signal from the peer."""
-        new = word not in self._signals_received
-        self._signals_received.add(word)
-        if new and word == "opened":
+        new = signal not in self._signals_received
+        self._signals_received.add(signal)
+        if new and signal == "opened":
             self.tick()
 
     def tick(self) -> None:
@@ -193,12 +193,12 @@ class HolePuncher:
         self._ticks += 1
         if self._probe_sources:
             if not ticks % BACK_TICKS:
-                for socket, place in self._probe_sources:
-                    self._probe(socket, place)
+                for socket, address in self._probe_sources:
+                    self._probe(socket, address)
             return
         if ticks in ROUND_TICKS:
-            for place in self._targets:
-                self._probe(0, place)
+            for address in self._targets:
+                self._probe(0, address)
         if ticks >= BIRTHDAY_TICK and self._birthday() and ticks >= ROUND_TICKS[-1]:
             self._signal("done")
         if "done" in self._signals_sent and "done" in self._signals_received:
@@ -206,7 +206,7 @@ class HolePuncher:
             if self._quiet >= QUIET_TICKS:
                 self._signal("missed")
 
-    def receive(self, socket: int, datagram: bytes, source: Place) -> None:
+    def receive(self, socket: int, datagram: bytes, source: HostPort) -> None:
         """Handle a datagram, ignoring it unless the peer signed it."""
         try:
             message = stun.decode(datagram)
@@ -214,18 +214,18 @@ class HolePuncher:
             return
         if message.kind == stun.REQUEST and stun.is_signed(datagram, message, self._own.key):
             answer = StunMessage(stun.BINDING, stun.SUCCESS, message.transaction, {stun.XOR_MAPPED_ADDRESS: source})
-            self._outlet.send(socket, stun.encode(answer, self._own.key), source, 0)
-            if (socket, source) not in self._probe_sources and len(self._probe_sources) < HEARD_MAX:
+            self._io.send(socket, stun.encode(answer, self._own.key), source, 0)
+            if (socket, source) not in self._probe_sources and len(self._probe_sources) < PROBE_SOURCES_MAX:
                 self._probe_sources[socket, source] = None
                 self._probe(socket, source)
         elif message.kind == stun.SUCCESS and self.found is None:
             if self._pending.get(message.transaction) == socket and stun.is_signed(datagram, message, self._other.key):
-                how = "predict" if self._plan.method == "predict" else "dial"
+                method = "predict" if self._plan.method == "predict" else "dial"
                 # Socket 0 also has a mapping to the peer, and is as likely to be hit as each extra socket.
                 hit = socket or source[1] in self._tried or ("many" in self._signals_sent and source == self._guessed)
-                self.found = PunchResult(socket, source, "birthday" if hit else how)
+                self.found = PunchResult(socket, source, "birthday" if hit else method)
 
-    def _predicted(self) -> Iterator[Place]:
+    def _predicted(self) -> Iterator[HostPort]:
         """Yield the addresses that the peer's NAT is expected to assign next.
 
         The prediction assumes that the NAT assigns ports in regular steps.
@@ -253,30 +253,30 @@ class HolePuncher:
         if (self._plan.method == "birthday-caller") == self._plan.calling:
             if "many" not in self._signals_sent:
                 if self._guessed is not None:
-                    for socket in self._outlet.more(SOCKETS):
-                        self._probe(socket, self._guessed, self._plan.life)
+                    for socket in self._io.more(SOCKETS):
+                        self._probe(socket, self._guessed, self._plan.ttl)
                 self._signal("many")
             return True
         if self._guessed is None:
             return True
         if "many" in self._signals_received:
-            enough = min(PROBES_MAX, len(self._tried) + PROBES_PER_TICK)
-            while len(self._tried) < enough:
+            probe_limit = min(PROBES_MAX, len(self._tried) + PROBES_PER_TICK)
+            while len(self._tried) < probe_limit:
                 port = int.from_bytes(self._random(2))
                 if port >= PORT_MIN and port not in self._tried:
                     self._tried.add(port)
                     self._probe(0, (self._guessed[0], port))
         return len(self._tried) >= PROBES_MAX
 
-    def _probe(self, socket: int, place: Place, life: int = 0) -> None:
+    def _probe(self, socket: int, address: HostPort, ttl: int = 0) -> None:
         transaction = self._random(stun.TRANSACTION_BYTES)
         self._pending[transaction] = socket
         role = stun.ICE_CONTROLLING if self._plan.calling else stun.ICE_CONTROLLED
         attributes = {stun.USERNAME: f"{self._other.name}:{self._own.name}", stun.PRIORITY: PRIORITY, role: 0}
         probe = stun.encode(StunMessage(stun.BINDING, stun.REQUEST, transaction, attributes), self._other.key)
-        self._outlet.send(socket, probe, place, life)
+        self._io.send(socket, probe, address, ttl)
 
-    def _signal(self, word: Word) -> None:
-        if word not in self._signals_sent:
-            self._signals_sent.add(word)
-            self._outlet.say(word)
+    def _signal(self, signal: PunchSignal) -> None:
+        if signal not in self._signals_sent:
+            self._signals_sent.add(signal)
+            self._io.say(signal)

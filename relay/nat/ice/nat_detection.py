@@ -27,7 +27,7 @@ import msgspec
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import stun
 from relay.nat.ice.address_policy import scope_of
-from relay.nat.ice.stun import Place, StunMessage
+from relay.nat.ice.stun import HostPort, StunMessage
 
 Kind = Literal["easy", "stepping", "random", "unknown", "silent"]
 
@@ -35,10 +35,10 @@ TICK_S: Final = 0.025
 SERVERS_MAX: Final = 4
 STEP_MAX: Final = 16
 """If consecutively assigned ports differ by more than this, the NAT is classified as ``random``."""
-LIVES: Final = (4, 6, 8, 12)
-LIFE_FAR: Final = 7
-"""The TTL for hole punching probes if none of the low TTLs in ``LIVES`` is enough to reach the server."""
-AGAIN_TICKS: Final = (4, 12, 28, 48)
+TTLS: Final = (4, 6, 8, 12)
+TTL_FALLBACK: Final = 7
+"""The TTL for hole punching probes if none of the low TTLs in ``TTLS`` is enough to reach the server."""
+RETRY_TICKS: Final = (4, 12, 28, 48)
 SOME_TICKS: Final = 20
 """How long to wait for the other servers after the first reply."""
 NONE_TICKS: Final = 80
@@ -56,7 +56,7 @@ class NatProfile(msgspec.Struct, frozen=True, omit_defaults=True):
     step: int = 0
 
 
-def profile_of(seen: Sequence[Place], local: Sequence[Place] = ()) -> NatProfile:
+def profile_of(seen: Sequence[HostPort], local: Sequence[HostPort] = ()) -> NatProfile:
     """Classify a NAT from the addresses that the servers saw, given in query order."""
     if not seen:
         return NatProfile()
@@ -64,28 +64,31 @@ def profile_of(seen: Sequence[Place], local: Sequence[Place] = ()) -> NatProfile
     if len(set(seen)) == 1:
         return NatProfile("easy" if len(seen) > 1 or last in local else "unknown", last)
     steps = [after[1] - before[1] for before, after in pairwise(seen)]
-    one_way = all(0 < each <= STEP_MAX for each in steps) or all(0 < -each <= STEP_MAX for each in steps)
-    if one_way and len({host for host, _ in seen}) == 1:
+    monotonic = all(0 < each <= STEP_MAX for each in steps) or all(0 < -each <= STEP_MAX for each in steps)
+    if monotonic and len({host for host, _ in seen}) == 1:
         return NatProfile("stepping", last, min(steps, key=abs))
     return NatProfile("random", last)
 
 
 class NatDetector:
-    """Queries STUN servers to determine the NAT type and a suitable TTL (``life``) for hole punching probes.
+    """Queries STUN servers to determine the NAT type and a suitable TTL (``ttl``) for hole punching probes.
 
     It calls ``send(datagram, address, ttl)``, where a TTL of 0 means the default.
     """
 
     def __init__(
-        self, servers: Sequence[Place], send: Callable[[bytes, Place, int], object], random: Callable[[int], bytes]
+        self,
+        servers: Sequence[HostPort],
+        send: Callable[[bytes, HostPort, int], object],
+        random: Callable[[int], bytes],
     ) -> None:
-        self.life = LIFE_FAR
-        self.other: Place | None = None
+        self.ttl = TTL_FALLBACK
+        self.other: HostPort | None = None
         """The first server's second address and port, if it has them (RFC 5780)."""
-        self._seen: dict[Place, Place | None] = dict.fromkeys(list(dict.fromkeys(servers))[:SERVERS_MAX])
+        self._seen: dict[HostPort, HostPort | None] = dict.fromkeys(list(dict.fromkeys(servers))[:SERVERS_MAX])
         self._send = send
         self._random = random
-        self._pending: dict[bytes, tuple[Place, int]] = {}
+        self._pending: dict[bytes, tuple[HostPort, int]] = {}
         self._ticks = 0
         self._end = NONE_TICKS
 
@@ -95,48 +98,48 @@ class NatDetector:
         return self._ticks >= self._end or None not in self._seen.values()
 
     @property
-    def seen(self) -> list[Place]:
+    def seen(self) -> list[HostPort]:
         """This socket's public address as reported by each server that has replied so far."""
         return [each for each in self._seen.values() if each is not None]
 
     def start(self) -> None:
         """Send the initial binding requests."""
         for server in list(self._seen)[:1]:
-            for life in LIVES:
-                self._query(server, life)
+            for ttl in TTLS:
+                self._query(server, ttl)
         for server in list(self._seen):
             self._query(server, 0)
 
     def tick(self) -> None:
         """Retransmit unanswered requests when due. Call this every ``TICK_S``."""
         self._ticks += 1
-        if self._ticks in AGAIN_TICKS:
+        if self._ticks in RETRY_TICKS:
             for server in [server for server, seen in self._seen.items() if seen is None]:
                 self._query(server, 0)
 
-    def receive(self, datagram: bytes, source: Place) -> None:
+    def receive(self, datagram: bytes, source: HostPort) -> None:
         """Handle a datagram, ignoring it unless it answers one of the requests."""
         try:
             answer = stun.decode(datagram)
         except RemoteProtocolError:
             return
-        server, life = self._pending.get(answer.transaction, (None, 0))
+        server, ttl = self._pending.get(answer.transaction, (None, 0))
         outside = answer.attributes.get(stun.XOR_MAPPED_ADDRESS)
         if server is None or server != source or answer.kind != stun.SUCCESS or outside is None:
             return
-        if life:
-            self.life = min(self.life, life // 2)
+        if ttl:
+            self.ttl = min(self.ttl, ttl // 2)
         self._seen[server] = outside
         self._end = min(self._end, self._ticks + SOME_TICKS)
         other = answer.attributes.get(stun.OTHER_ADDRESS)
         if other is not None and self.other is None and scope_of(other[0]) == scope_of(server[0]):
             self.other = other
-            for further in (other, (other[0], server[1])):
-                if further not in self._seen and len(self._seen) < SERVERS_MAX:
-                    self._seen[further] = None
-                    self._query(further, 0)
+            for alternate in (other, (other[0], server[1])):
+                if alternate not in self._seen and len(self._seen) < SERVERS_MAX:
+                    self._seen[alternate] = None
+                    self._query(alternate, 0)
 
-    def _query(self, server: Place, life: int) -> None:
+    def _query(self, server: HostPort, ttl: int) -> None:
         transaction = self._random(stun.TRANSACTION_BYTES)
-        self._pending[transaction] = server, life
-        self._send(stun.encode(StunMessage(stun.BINDING, stun.REQUEST, transaction)), server, life)
+        self._pending[transaction] = server, ttl
+        self._send(stun.encode(StunMessage(stun.BINDING, stun.REQUEST, transaction)), server, ttl)

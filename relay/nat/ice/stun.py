@@ -27,7 +27,7 @@ import attrs
 
 from relay.errors import RemoteProtocolError
 
-Place = tuple[str, int]
+HostPort = tuple[str, int]
 """A numeric IP address and a port."""
 
 COOKIE: Final = b"\x21\x12\xa4\x42"
@@ -117,12 +117,12 @@ class StunMessage:
 # --- values of attributes --------------------------------------------------------------------------------------------
 
 
-def _write_place(place: Place, transaction: bytes) -> bytes:
-    address = ip_address(place[0])
-    return struct.pack(">xBH", 1 if address.version == 4 else 2, place[1]) + address.packed
+def _write_address(host_port: HostPort, transaction: bytes) -> bytes:
+    address = ip_address(host_port[0])
+    return struct.pack(">xBH", 1 if address.version == 4 else 2, host_port[1]) + address.packed
 
 
-def _read_place(value: bytes, transaction: bytes) -> Place:
+def _read_address(value: bytes, transaction: bytes) -> HostPort:
     family, port = struct.unpack_from(">xBH", value)
     packed = value[4:]
     if (family, len(packed)) not in ((1, 4), (2, 16)):
@@ -130,19 +130,19 @@ def _read_place(value: bytes, transaction: bytes) -> Place:
     return str(IPv4Address(packed) if family == 1 else IPv6Address(packed)), port
 
 
-def _mixed(value: bytes, transaction: bytes) -> bytes:
+def _xor(value: bytes, transaction: bytes) -> bytes:
     """XOR a port and address with the cookie and transaction ID. This both encodes and decodes them."""
     mask = COOKIE + transaction
     mixed = bytes(one ^ other for one, other in zip(value[2:4] + value[4:], mask[:2] + mask, strict=False))
     return value[:2] + mixed
 
 
-def _write_mixed_place(place: Place, transaction: bytes) -> bytes:
-    return _mixed(_write_place(place, transaction), transaction)
+def _write_xor_address(address: HostPort, transaction: bytes) -> bytes:
+    return _xor(_write_address(address, transaction), transaction)
 
 
-def _read_mixed_place(value: bytes, transaction: bytes) -> Place:
-    return _read_place(_mixed(value, transaction), transaction)
+def _read_xor_address(value: bytes, transaction: bytes) -> HostPort:
+    return _read_address(_xor(value, transaction), transaction)
 
 
 def _write_error(error: tuple[int, str], transaction: bytes) -> bytes:
@@ -166,12 +166,12 @@ Read = Callable[[bytes, bytes], Any]
 """Decodes an attribute value, given the transaction ID. Raises ``ValueError`` or ``struct.error``."""
 
 TEXT: Final[tuple[Write, Read]] = (lambda value, _: value.encode()), (lambda value, _: value.decode())
-PLACE: Final[tuple[Write, Read]] = _write_place, _read_place
-MIXED_PLACE: Final[tuple[Write, Read]] = _write_mixed_place, _read_mixed_place
+PLAIN_ADDRESS: Final[tuple[Write, Read]] = _write_address, _read_address
+XOR_ADDRESS: Final[tuple[Write, Read]] = _write_xor_address, _read_xor_address
 BYTES: Final[tuple[Write, Read]] = (lambda value, _: value), (lambda value, _: value)
 
 CODECS: Final[dict[int, tuple[Write, Read]]] = {
-    MAPPED_ADDRESS: PLACE,
+    MAPPED_ADDRESS: PLAIN_ADDRESS,
     CHANGE_REQUEST: _numbers("I"),
     USERNAME: TEXT,
     MESSAGE_INTEGRITY: BYTES,
@@ -182,21 +182,21 @@ CODECS: Final[dict[int, tuple[Write, Read]]] = {
     ),
     REALM: TEXT,
     NONCE: TEXT,
-    XOR_MAPPED_ADDRESS: MIXED_PLACE,
+    XOR_MAPPED_ADDRESS: XOR_ADDRESS,
     PRIORITY: _numbers("I"),
     USE_CANDIDATE: ((lambda value, _: b""), (lambda value, _: True)),
     SOFTWARE: TEXT,
     FINGERPRINT: _numbers("I"),
     ICE_CONTROLLED: _numbers("Q"),
     ICE_CONTROLLING: _numbers("Q"),
-    RESPONSE_ORIGIN: PLACE,
-    OTHER_ADDRESS: PLACE,
+    RESPONSE_ORIGIN: PLAIN_ADDRESS,
+    OTHER_ADDRESS: PLAIN_ADDRESS,
     RESPONSE_PORT: _numbers("Hxx"),
     CHANNEL_NUMBER: _numbers("Hxx"),
     LIFETIME: _numbers("I"),
-    XOR_PEER_ADDRESS: MIXED_PLACE,
+    XOR_PEER_ADDRESS: XOR_ADDRESS,
     DATA: BYTES,
-    XOR_RELAYED_ADDRESS: MIXED_PLACE,
+    XOR_RELAYED_ADDRESS: XOR_ADDRESS,
     REQUESTED_ADDRESS_FAMILY: _numbers("Bxxx"),
     EVEN_PORT: _numbers("B"),
     REQUESTED_TRANSPORT: _numbers("Bxxx"),
@@ -289,7 +289,7 @@ def reply(request: StunMessage, attributes: dict[int, Any], key: bytes = b"") ->
     )
 
 
-def plain(source: tuple[Any, ...]) -> Place:
+def plain(source: tuple[Any, ...]) -> HostPort:
     """Normalize a socket address: remove any IPv6 scope ID, and convert an IPv4-mapped address to IPv4."""
     host = source[0].partition("%")[0]
     return host.removeprefix("::ffff:") if "." in host else host, source[1]

@@ -60,7 +60,7 @@ class AcmeRunner:
         """The start time of each run in the last hour, and whether it was for a tunnel."""
         self._running: Deferred[ProcessResult] | None = None
 
-    def look(self, acme: Acme, own: Iterable[str], tunnels: Iterable[str] = ()) -> None:
+    def run_if_needed(self, acme: Acme, own: Iterable[str], tunnels: Iterable[str] = ()) -> None:
         """Run the ACME client if a host needs a certificate and the rate limits allow it.
 
         The operator's hosts (``own``) take priority. The hosts in ``tunnels`` are chosen by users, so they get at most
@@ -94,8 +94,8 @@ class AcmeRunner:
 
     def _ended(self, ended: ProcessResult, host: str) -> None:
         self._running = None
-        if ended.good:
+        if ended.succeeded:
             log.info("proxy.acme.command has run for {host}", host=host)
             self._done()
         else:
-            log.error("proxy.acme.command failed for {host}: {said}", host=host, said=ended.said)
+            log.error("proxy.acme.command failed for {host}: {said}", host=host, said=ended.output)

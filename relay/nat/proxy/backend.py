@@ -76,7 +76,7 @@ class BackendConnection(protocol.Protocol):
         the connection is aborted.
         """
         if self.user is None:
-            self.backend.forget(self)
+            self.backend.remove_idle(self)
             self.drop()
         else:
             self.user.received(data)
@@ -86,7 +86,7 @@ class BackendConnection(protocol.Protocol):
         self.usable = False
         user, self.user = self.user, None
         if user is None:
-            self.backend.forget(self)
+            self.backend.remove_idle(self)
         else:
             user.closed(reason.type is protocol.connectionDone.type)
 
@@ -97,26 +97,26 @@ class Backend:
     Attributes:
         active: The number of requests in flight.
         share: The weight that load balancing currently uses. It is reduced during slow start.
-        mark: The cookie value that identifies this backend in sticky sessions. It is the same on all nodes and does not
-            reveal the address.
+        sticky_id: The cookie value that identifies this backend in sticky sessions. It is the same on all nodes and
+            does not reveal the address.
         since: When the backend was added or recovered.
     """
 
-    def __init__(self, pool: str, way: DynamicBackend, since: float) -> None:
-        self.way = way
-        self.mark = blake2b(f"{pool} {way.name}".encode(), digest_size=8).hexdigest().encode()
+    def __init__(self, pool: str, target: DynamicBackend, since: float) -> None:
+        self.target = target
+        self.sticky_id = blake2b(f"{pool} {target.name}".encode(), digest_size=8).hexdigest().encode()
         self.since = since
         self.draining = False
         self.removed = False
         self.down = False
-        self.rests_until = 0.0
+        self.ejected_until = 0.0
         self.share = 1.0
         self.starting = False
         self.credit = 0.0
         self.active = 0
         self.requests = 0
         self.failures = 0
-        self.in_a_row = 0
+        self.consecutive_failures = 0
         self.error = ""
         self.idle: list[BackendConnection] = []
 
@@ -131,19 +131,19 @@ class Backend:
             return "removed"
         if self.draining:
             return "draining"
-        return "down" if self.down else "resting" if self.rests_until else "starting" if self.starting else "up"
+        return "down" if self.down else "resting" if self.ejected_until else "starting" if self.starting else "up"
 
-    def keep(self, link: BackendConnection, now: float, idle_max: int) -> None:
+    def add_idle(self, link: BackendConnection, now: float, idle_max: int) -> None:
         """Add a reusable connection to the idle list, or close it if it cannot be kept."""
         link.user = None
-        if self.removed or not self.way.shared or len(self.idle) >= idle_max:
+        if self.removed or not self.target.shared or len(self.idle) >= idle_max:
             link.close()
         else:
             link.used = True
             link.since = now
             self.idle.append(link)
 
-    def forget(self, link: BackendConnection) -> None:
+    def remove_idle(self, link: BackendConnection) -> None:
         """Remove a connection from the idle list."""
         if link in self.idle:
             self.idle.remove(link)

@@ -23,15 +23,15 @@ SYSTEM: Final = "/usr/local/sbin:/usr/sbin:/sbin"
 class ProcessResult(NamedTuple):
     """The outcome of a process.
 
-    ``good`` is True if the exit status was 0. ``said`` is the last part of the process's output, or the reason for its
-    exit if there was no output.
+    ``succeeded`` is True if the exit status was 0. ``output`` is the last part of the process's output, or the reason
+    for its exit if there was no output.
     """
 
-    good: bool
-    said: str
+    succeeded: bool
+    output: str
 
 
-def found(name: str) -> str | None:
+def find_executable(name: str) -> str | None:
     """Return the path of the executable ``name``, or None."""
     return shutil.which(name) or shutil.which(name, path=SYSTEM)
 
@@ -67,22 +67,22 @@ class ChildProcess(ProcessProtocol):
     def processEnded(self, reason: Failure) -> None:  # noqa: N802 - Twisted's name
         """Fire ``ended`` with the result."""
         if not self.ended.called:
-            said = " ".join(self._output.decode(errors="replace").split())
+            output = " ".join(self._output.decode(errors="replace").split())
             self.ended.callback(
-                ProcessResult(getattr(reason.value, "exitCode", 1) == 0, said or reason.getErrorMessage())
+                ProcessResult(getattr(reason.value, "exitCode", 1) == 0, output or reason.getErrorMessage())
             )
 
 
 def start(reactor: Any, command: Sequence[str]) -> ChildProcess:
     """Start ``command`` without a shell. The executable must exist."""
     program = ChildProcess()
-    file = found(command[0]) or command[0]
+    file = find_executable(command[0]) or command[0]
     reactor.spawnProcess(program, file, [file, *command[1:]], env=dict(os.environ))
     return program
 
 
 def run(reactor: Any, command: Sequence[str], timeout_s: float) -> Deferred[ProcessResult]:
     """Run ``command`` to completion, killing it after ``timeout_s``."""
-    if found(command[0]) is None:
+    if find_executable(command[0]) is None:
         return succeed(ProcessResult(False, f"there is no program {command[0]}"))
     return start(reactor, command).ended.addTimeout(timeout_s, reactor)

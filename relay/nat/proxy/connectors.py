@@ -33,7 +33,7 @@ class Connector(Protocol):
         """
 
 
-Seen = Callable[[str, str, int, float, str], object]
+RequestObserver = Callable[[str, str, int, float, str], object]
 """A callback that is called after each request.
 
 Its arguments are the method, the request target, the response status (0 if there was no response), the duration in
@@ -54,7 +54,7 @@ class DynamicBackend:
     opener: Connector
     weight: int = 1
     shared: bool = True
-    seen: Seen | None = None
+    on_request: RequestObserver | None = None
 
 
 class SocketConnector:

@@ -45,9 +45,9 @@ class ProxyConnection(HttpConnection):
         super().__init__(factory, client, lost)
         self._half_closed = False
 
-    def finished(self, keep: bool) -> None:
+    def finished(self, keep_alive: bool) -> None:
         """Finish the current request, and close the connection if it cannot be used for another request."""
-        super().finished(keep and not self._half_closed)
+        super().finished(keep_alive and not self._half_closed)
 
     def readConnectionLost(self) -> None:
         """Handle the client closing its sending side of the connection."""
@@ -74,16 +74,21 @@ class RouteMatch(HeadCache):
     It is valid for as long as the request headers and the route index stay the same.
     """
 
-    __slots__ = ("address", "asked", "entries", "routes")
+    __slots__ = ("address", "entries", "request_headers", "routes")
 
     def __init__(
-        self, head: ParsedHead, options: object, routes: RouteIndex, address: str, asked: headers.RequestHeaders
+        self,
+        head: ParsedHead,
+        options: object,
+        routes: RouteIndex,
+        address: str,
+        request_headers: headers.RequestHeaders,
     ) -> None:
         super().__init__(head.headers, options)
         self.routes = routes
         self.address = address
-        self.asked = asked
-        self.entries: list[RouteEntry] = routes.of_host(host_of(asked.host))
+        self.request_headers = request_headers
+        self.entries: list[RouteEntry] = routes.of_host(host_of(request_headers.host))
 
 
 class ProxyFrontend(HttpFactory):
@@ -114,51 +119,55 @@ class ProxyFrontend(HttpFactory):
     def exchange(self, connection: HttpConnection, head: ParsedHead) -> RequestProcessor:
         """Route the request ``head`` and return the object that will handle it."""
         proxy = self._proxy
-        visit = connection.known
+        match = connection.known
         try:
             if not (
-                isinstance(visit, RouteMatch)
-                and visit.routes is proxy.routes
-                and visit.options is self.options
-                and visit.headers == head.headers
+                isinstance(match, RouteMatch)
+                and match.routes is proxy.routes
+                and match.options is self.options
+                and match.headers == head.headers
             ):
-                visit = connection.known = self._visit(connection, head)
+                match = connection.known = self._match_route(connection, head)
             if head.path[:1] != "/":
                 raise HttpError(*NO_PATH)
             acme = proxy.options.acme
             if acme is not None and head.path.startswith(CHALLENGES):
                 return self._answer(connection, head, challenge(acme, head.path))
-            entry = first_for(visit.entries, head.path)
+            entry = first_for(match.entries, head.path)
             if entry is None:
                 raise HttpError(*NO_ROUTE)
-            if entry.networks is not None and not entry.networks.admits(visit.address):
+            if entry.networks is not None and not entry.networks.admits(match.address):
                 raise HttpError(*NOT_ADMITTED)
         except HttpError as refused:
             proxy.refused += 1
             return self._answer(connection, head, refused)
-        if entry.route.https_only and not visit.asked.secure:
-            place = f"https://{host_of(visit.asked.host)}{proxy.https_port()}{head.target}".encode("latin-1")
-            return self._answer(connection, head, Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", place)]))
+        if entry.route.https_only and not match.request_headers.secure:
+            location = f"https://{host_of(match.request_headers.host)}{proxy.https_port()}{head.target}".encode("latin-1")
+            return self._answer(
+                connection, head, Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", location)])
+            )
         target = entry.stripped(head.target) if entry.route.strip_prefix else head.target
-        asked = headers.with_host(visit.asked, entry.host_header) if entry.host_header else visit.asked
-        return RequestForwarder(connection, head, proxy, entry.pool, asked, target, visit.address)
+        request_headers = (
+            headers.with_host(match.request_headers, entry.host_header) if entry.host_header else match.request_headers
+        )
+        return RequestForwarder(connection, head, proxy, entry.pool, request_headers, target, match.address)
 
     def find(self, request: Request) -> Route:
         """Return the handler for a response that the proxy generates itself. Called by ``HttpExchange``."""
         assert self._own is not None
         return self._own
 
-    def _visit(self, connection: HttpConnection, head: ParsedHead) -> RouteMatch:
-        address, asked = client_of(connection, head, self._locality(), self._admits)
-        return RouteMatch(head, self.options, self._proxy.routes, address, asked)
+    def _match_route(self, connection: HttpConnection, head: ParsedHead) -> RouteMatch:
+        address, request_headers = client_of(connection, head, self._locality(), self._admits)
+        return RouteMatch(head, self.options, self._proxy.routes, address, request_headers)
 
     def _answer(self, connection: HttpConnection, head: ParsedHead, answer: Response | HttpError) -> HttpExchange:
-        async def give(request: Request) -> Response:
+        async def respond(request: Request) -> Response:
             if isinstance(answer, HttpError):
                 raise HttpError(answer.status, answer.message)
             return answer
 
-        self._own = Route("", "", give)
+        self._own = Route("", "", respond)
         return HttpExchange(connection, head)
 
 
@@ -172,4 +181,4 @@ def client_of(
         address = locality.client(address, head.headers).address
         if address != client.host and not admits(address):
             raise HttpError(*NOT_ADMITTED)
-    return address, headers.asked(head.headers, address, client.secure, trusted)
+    return address, headers.request_headers_of(head.headers, address, client.secure, trusted)

@@ -25,7 +25,7 @@ HOP_BY_HOP: Final = frozenset((
     b"connection", b"keep-alive", b"proxy-connection", b"proxy-authenticate", b"proxy-authorization", b"te", b"trailer",
     b"transfer-encoding", b"upgrade", b"content-length",
 ))  # fmt: skip
-WRITTEN_HERE: Final = HOP_BY_HOP | {
+SET_BY_PROXY: Final = HOP_BY_HOP | {
     b"host", b"expect", b"http2-settings", b"forwarded", b"x-real-ip", b"x-request-id", b"proxy",
 }  # fmt: skip
 """Request headers that are never copied to the backend.
@@ -62,7 +62,7 @@ class RequestHeaders(msgspec.Struct):
     sized: bool
 
 
-def asked(headers: Headers, address: str, secure: bool, trusted: bool) -> RequestHeaders:
+def request_headers_of(headers: Headers, address: str, secure: bool, trusted: bool) -> RequestHeaders:
     """Process the request headers of the client at ``address``. ``trusted`` means that a trusted proxy sent them."""
     found = dict(headers)
     named = _words(b",".join([value for name, value in headers if name == b"connection"]))
@@ -70,7 +70,7 @@ def asked(headers: Headers, address: str, secure: bool, trusted: bool) -> Reques
     lines = [b"Host: %b\r\n" % host]
     for name, value in headers:
         dashed = name.replace(b"_", b"-")
-        if dashed not in WRITTEN_HERE and name not in named and not dashed.startswith(X_FORWARDED):
+        if dashed not in SET_BY_PROXY and name not in named and not dashed.startswith(X_FORWARDED):
             lines.append(b"%b: %b\r\n" % (name, value))
     known = b""
     if trusted:
@@ -100,22 +100,22 @@ class ResponseHeaders(msgspec.Struct):
 
     Attributes:
         lines: The status line and headers for the client, without Content-Length and Transfer-Encoding.
-        keep: Whether the backend connection can be reused.
+        keep_alive: Whether the backend connection can be reused.
     """
 
     status: int
     lines: bytes
     length: int
-    keep: bool
+    keep_alive: bool
     upgrade: bytes
 
 
-def answer(head: bytes) -> ResponseHeaders:
+def parse_response(head: bytes) -> ResponseHeaders:
     """Parse response headers, including the final empty line. Raises ``BadBackendResponse``."""
-    return _remembered(head) if len(head) <= REMEMBERED_BYTES_MAX else _answer(head)
+    return _remembered(head) if len(head) <= REMEMBERED_BYTES_MAX else _parse_response(head)
 
 
-def _answer(head: bytes) -> ResponseHeaders:
+def _parse_response(head: bytes) -> ResponseHeaders:
     match = _ANSWER.fullmatch(head)
     if match is None:
         raise BadBackendResponse("its response is not valid HTTP/1.1")
@@ -133,12 +133,14 @@ def _answer(head: bytes) -> ResponseHeaders:
     if named - {b"close", b"keep-alive", b""}:
         lines = [each for each in lines if each.partition(b":")[0].lower() not in named]
     length = _length(ours.get(b"content-length"), ours.get(b"transfer-encoding"))
-    keep = b"close" not in named and (match[1] == b"1" or b"keep-alive" in named)
+    keep_alive = b"close" not in named and (match[1] == b"1" or b"keep-alive" in named)
     first = b"HTTP/1.1 " + (match[2] if len(match[2]) > len(match[3]) else match[3] + b" ")
-    return ResponseHeaders(int(match[3]), b"\r\n".join([first, *lines, b""]), length, keep, ours.get(b"upgrade", b""))
+    return ResponseHeaders(
+        int(match[3]), b"\r\n".join([first, *lines, b""]), length, keep_alive, ours.get(b"upgrade", b"")
+    )
 
 
-_remembered: Final = lru_cache(maxsize=256)(_answer)
+_remembered: Final = lru_cache(maxsize=256)(_parse_response)
 
 
 def _length(length: bytes | None, coding: bytes | None) -> int:
@@ -155,13 +157,13 @@ def _length(length: bytes | None, coding: bytes | None) -> int:
     return int(length)
 
 
-def cookie_of(headers: Headers, wanted: bytes) -> bytes:
-    """Return the value of the cookie ``wanted``, or b'' if it is absent."""
+def cookie_of(headers: Headers, cookie_name: bytes) -> bytes:
+    """Return the value of the cookie ``cookie_name``, or b'' if it is absent."""
     for header, cookies in headers:
         if header == b"cookie":
             for cookie in cookies.split(b";"):
                 name, _, value = cookie.strip().partition(b"=")
-                if name == wanted:
+                if name == cookie_name:
                     return value
     return b""
 

@@ -29,16 +29,16 @@ class HealthChecker:
         self._wheel = wheel
         self._checks: dict[Backend, HealthCheck] = {}
 
-    def follow(self, pool: Pool) -> None:
+    def watch(self, pool: Pool) -> None:
         """Start or stop checks to match a changed pool."""
         for backend in pool.backends:
             if pool.options.health is None:
-                self.forget(backend)
+                self.unwatch(backend)
             elif backend not in self._checks:
                 check = self._checks[backend] = HealthCheck(pool, backend, self._wheel)
                 self._wheel.add(check, 0)
 
-    def forget(self, backend: Backend) -> None:
+    def unwatch(self, backend: Backend) -> None:
         """Stop checking ``backend``."""
         check = self._checks.pop(backend, None)
         if check is not None:
@@ -60,7 +60,7 @@ class HealthCheck(TimerEntry):
         self._opening: Deferred[Any] | None = None
         self._first = b""
         self._size = 0
-        self._against = 0
+        self._contrary_results = 0
         """The number of consecutive checks that have failed while the backend is up, or passed while it is down."""
 
     def end(self) -> None:
@@ -85,7 +85,7 @@ class HealthCheck(TimerEntry):
         self._first, self._size = b"", 0
         self._wheel.add(self, health.timeout_s)
         request = f"GET {health.path} HTTP/1.1\r\nHost: {health.host or 'localhost'}\r\nUser-Agent: relay\r\n"
-        opening = self._opening = maybeDeferred(self._backend.way.opener.open, link, HttpPeer())
+        opening = self._opening = maybeDeferred(self._backend.target.opener.open, link, HttpPeer())
         opening.addBoth(self._opened, link, request.encode() + b"Connection: close\r\n\r\n")
 
     def received(self, data: bytes) -> None:
@@ -115,10 +115,10 @@ class HealthCheck(TimerEntry):
         health, backend = self._pool.options.health, self._backend
         assert health is not None
         match = _STATUS.match(self._first)
-        why = otherwise if match is None else "" if match[1][:1] in b"23" else f"status {match[1].decode()}"
+        reason = otherwise if match is None else "" if match[1][:1] in b"23" else f"status {match[1].decode()}"
         self.end()
         self._wheel.add(self, health.every_s)
-        self._against = self._against + 1 if bool(why) != backend.down else 0
-        if self._against >= (health.rise if backend.down else health.fall):
-            self._against = 0
-            self._pool.checked(backend, why and f"its check of {health.path}: {why}")
+        self._contrary_results = self._contrary_results + 1 if bool(reason) != backend.down else 0
+        if self._contrary_results >= (health.rise if backend.down else health.fall):
+            self._contrary_results = 0
+            self._pool.checked(backend, reason and f"its check of {health.path}: {reason}")

@@ -71,10 +71,10 @@ class Pool:
         free = [each for each in self.backends if each not in tried and each.active < options.requests_max]
         if options.policy == "cookie":
             for each in free:
-                if each.mark == key and not each.down and not each.rests_until:
+                if each.sticky_id == key and not each.down and not each.ejected_until:
                     return each
         free = [each for each in free if not each.down and not each.draining]
-        free = [each for each in free if not each.rests_until] or free
+        free = [each for each in free if not each.ejected_until] or free
         if len(free) < 2:
             return free[0] if free else None
         if options.policy == "hash":
@@ -87,47 +87,49 @@ class Pool:
             return min(free[at:] + free[:at], key=_load)
         return _by_credit(free)
 
-    def failed(self, backend: Backend, why: str) -> None:
+    def failed(self, backend: Backend, reason: str) -> None:
         """Record a failed request, and suspend the backend after ``fails_max`` consecutive failures."""
         backend.failures += 1
-        backend.in_a_row += 1
-        backend.error = why
+        backend.consecutive_failures += 1
+        backend.error = reason
         options = self.options
-        if options.fails_max and backend.in_a_row >= options.fails_max and not backend.rests_until:
-            backend.rests_until = self._now() + options.rest_s
+        if options.fails_max and backend.consecutive_failures >= options.fails_max and not backend.ejected_until:
+            backend.ejected_until = self._now() + options.rest_s
             log.warn(
                 "backend {backend} of pool {pool} is suspended for {seconds:g} s: {why}",
-                backend=backend.way.name, pool=self.name, seconds=options.rest_s, why=why,
+                backend=backend.target.name, pool=self.name, seconds=options.rest_s, why=reason,
             )  # fmt: skip
             self.review()
 
-    def checked(self, backend: Backend, why: str) -> None:
-        """Mark ``backend`` as down for the reason ``why``, or as up if ``why`` is ''."""
-        backend.down = bool(why)
-        if why:
-            backend.error = why
+    def checked(self, backend: Backend, reason: str) -> None:
+        """Mark ``backend`` as down for the reason ``reason``, or as up if ``reason`` is ''."""
+        backend.down = bool(reason)
+        if reason:
+            backend.error = reason
             backend.close_idle()
-            log.warn("backend {name} of pool {pool} is down: {why}", name=backend.way.name, pool=self.name, why=why)
+            log.warn(
+                "backend {name} of pool {pool} is down: {why}", name=backend.target.name, pool=self.name, why=reason
+            )
         else:
-            backend.since, backend.rests_until, backend.in_a_row = self._now(), 0.0, 0
-            log.info("backend {name} of pool {pool} is up again", name=backend.way.name, pool=self.name)
+            backend.since, backend.ejected_until, backend.consecutive_failures = self._now(), 0.0, 0
+            log.info("backend {name} of pool {pool} is up again", name=backend.target.name, pool=self.name)
         self.review()
 
     def tick(self) -> None:
         """Reactivate backends whose suspension has ended, and raise the weights of backends in slow start."""
-        if any(each.rests_until or each.starting for each in self.backends):
+        if any(each.ejected_until or each.starting for each in self.backends):
             self.review()
 
     def review(self) -> None:
         """Recompute which backends are available, and their effective weights."""
         now, options = self._now(), self.options
         for each in self.backends:
-            if each.rests_until and each.rests_until <= now:
-                each.since, each.rests_until = now, 0.0
+            if each.ejected_until and each.ejected_until <= now:
+                each.since, each.ejected_until = now, 0.0
             each.starting = now - each.since < options.slow_start_s
             grown = max(SHARE_MIN, (now - each.since) / options.slow_start_s) if each.starting else 1.0
-            each.share = grown * (1 if options.policy == "round_robin" else each.way.weight)
-        self._ready = [each for each in self.backends if not (each.down or each.draining or each.rests_until)]
+            each.share = grown * (1 if options.policy == "round_robin" else each.target.weight)
+        self._ready = [each for each in self.backends if not (each.down or each.draining or each.ejected_until)]
         self._even = options.policy in ("round_robin", "weighted") and len({each.share for each in self._ready}) == 1
         self._changed()
 
@@ -138,7 +140,7 @@ def _load(backend: Backend) -> float:
 
 def _score(backend: Backend, key: bytes) -> float:
     """Weighted rendezvous hashing (Schindelhauer and Schomaker, 2005)."""
-    drawn = int.from_bytes(blake2b(key, digest_size=6, key=backend.mark).digest(), "big")
+    drawn = int.from_bytes(blake2b(key, digest_size=6, key=backend.sticky_id).digest(), "big")
     return -backend.share / math.log((drawn + 0.5) / 2**48)
 
 

@@ -68,10 +68,10 @@ class ProcedureConnector:
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[None]:
         """Connect ``protocol`` to the in-memory HTTP server."""
         server = self._server.buildProtocol(None)
-        near, far = MemoryPipeEnd(self._clock, protocol), MemoryPipeEnd(self._clock, server)
-        near.other, far.other = far, near
-        server.makeConnection(far)  # type: ignore[arg-type]  # as much of a transport as is used
-        protocol.makeConnection(near)  # type: ignore[arg-type]  # as above
+        client_end, server_end = MemoryPipeEnd(self._clock, protocol), MemoryPipeEnd(self._clock, server)
+        client_end.other, server_end.other = server_end, client_end
+        server.makeConnection(server_end)  # type: ignore[arg-type]  # as much of a transport as is used
+        protocol.makeConnection(client_end)  # type: ignore[arg-type]  # as above
         return succeed(None)
 
     def find(self, request: Request) -> Route:
@@ -131,7 +131,7 @@ class MemoryPipeEnd:
     def __init__(self, clock: IReactorTime, protocol: IProtocol) -> None:
         self._clock = clock
         self._protocol: IProtocol | None = protocol
-        self._coming: list[bytes] = []
+        self._incoming: list[bytes] = []
         self._closing = False
 
     def write(self, data: bytes) -> None:
@@ -141,25 +141,25 @@ class MemoryPipeEnd:
 
     def expect(self, data: bytes | None) -> None:
         """Schedule the delivery of ``data`` from the other end. None signals the end of the stream."""
-        if not self._coming and not self._closing:
+        if not self._incoming and not self._closing:
             self._clock.callLater(0, self._deliver)
         if data is None:
             self._closing = True
         else:
-            self._coming.append(data)
+            self._incoming.append(data)
 
     def _deliver(self) -> None:
-        coming, self._coming = self._coming, []
+        incoming, self._incoming = self._incoming, []
         closing, protocol = self._closing, self._protocol
         if protocol is None:
             return
-        if coming:
-            protocol.dataReceived(b"".join(coming))
+        if incoming:
+            protocol.dataReceived(b"".join(incoming))
         if closing:
             self._protocol = None
             protocol.connectionLost(connectionDone)
 
-    def _nothing(self, *given: object) -> None:
+    def _nothing(self, *result: object) -> None:
         pass
 
     # --- what is used of a transport --------------------------------------------------------------------------------

@@ -31,7 +31,7 @@ LONG_AGO: Final = float("-inf")
 class DynamicRoute:
     """The backends, route and balancing policy registered with ``Proxy.offer``."""
 
-    ways: tuple[DynamicBackend, ...]
+    targets: tuple[DynamicBackend, ...]
     route: config.Route | None
     policy: config.Policy
 
@@ -101,13 +101,13 @@ class Proxy:
     def offer(
         self,
         name: str,
-        ways: Sequence[DynamicBackend],
+        targets: Sequence[DynamicBackend],
         route: config.Route | None = None,
         policy: config.Policy = "round_robin",
         limits: config.Pool | None = None,
         host_header: str = "",
     ) -> None:
-        """Register the backends in ``ways`` under the address ``tunnel:NAME``.
+        """Register the backends in ``targets`` under the address ``tunnel:NAME``.
 
         If ``route`` is given, also add it as a route to those backends. Nothing changes if an error is raised.
 
@@ -127,17 +127,17 @@ class Proxy:
         moved = before is None or before.route != route
         if route is not None and moved:
             self._check(label, route)
-        self.offers[name] = DynamicRoute(tuple(ways), route, policy)
+        self.offers[name] = DynamicRoute(tuple(targets), route, policy)
         options = limits or config.Pool(name=label)
         self._fill(replace(options, name=label, policy=policy, backends=(config.Backend(address=label),)))
         self._refill(label)
         if moved:
             self._unroute(before)
             if route is not None:
-                self._offered[tables.place_of(route)] = RouteEntry(route, self.pools[label])
+                self._offered[tables.host_and_path_of(route)] = RouteEntry(route, self.pools[label])
             self._swap()
         if route is not None:
-            self._offered[tables.place_of(route)].host_header = host_header.encode()
+            self._offered[tables.host_and_path_of(route)].host_header = host_header.encode()
 
     def withdraw(self, name: str) -> None:
         """Remove the backends and route registered as ``name``. Requests in flight continue."""
@@ -180,24 +180,24 @@ class Proxy:
     def _check(self, label: str, route: config.Route) -> None:
         for problem in tables.of_route(route):
             raise errors.BadName(problem)
-        other = self._offered.get(tables.place_of(route))
+        other = self._offered.get(tables.host_and_path_of(route))
         if other is not None and other.pool.name != label:
             raise errors.Conflict(f"another tunnel has {route.host}{route.path}")
-        if self._taken(route):
+        if self._is_covered(route):
             raise errors.Conflict(f"{route.host}{route.path} belongs to a route of the proxy's table")
 
-    def _taken(self, route: config.Route) -> bool:
+    def _is_covered(self, route: config.Route) -> bool:
         """Return whether one of the operator's routes for the same host already covers the path of ``route``."""
-        host, path = tables.place_of(route)
+        host, path = tables.host_and_path_of(route)
         return any(each.route.host == host and (path + "/").startswith(each.below) for each in self.own.of_host(host))
 
     def _unroute(self, offer: DynamicRoute | None) -> None:
         if offer is not None and offer.route is not None:
-            del self._offered[tables.place_of(offer.route)]
+            del self._offered[tables.host_and_path_of(offer.route)]
 
     def _swap(self) -> None:
         # A newer table may have claimed the host and path of a dynamic route.
-        offered = (each for each in self._offered.values() if not self._taken(each.route))
+        offered = (each for each in self._offered.values() if not self._is_covered(each.route))
         self.routes = RouteIndex([*self._entries, *offered])
         self._changed()
 
@@ -215,36 +215,36 @@ class Proxy:
         pool = self.pools.get(options.name)
         if pool is None:
             pool = self.pools[options.name] = Pool(options.name, self.clock.seconds, self._changed)
-        old = {each.way.name: each for each in pool.backends}
+        old = {each.target.name: each for each in pool.backends}
         since = self.clock.seconds() if old else LONG_AGO
         backends = []
-        for wanted in options.backends:
-            for way in self._ways(wanted, old):
-                backend = old.get(way.name)
-                if backend is None or backend.way.opener != way.opener:
-                    backend = Backend(pool.name, way, since)
+        for configured in options.backends:
+            for target in self._targets(configured, old):
+                backend = old.get(target.name)
+                if backend is None or backend.target.opener != target.opener:
+                    backend = Backend(pool.name, target, since)
                 else:
-                    del old[way.name]
-                if backend.draining and not wanted.draining:
+                    del old[target.name]
+                if backend.draining and not configured.draining:
                     backend.since = since
-                backend.way, backend.draining = way, wanted.draining
+                backend.target, backend.draining = target, configured.draining
                 backend.down = backend.down and options.health is not None
                 backends.append(backend)
         for backend in old.values():
             self._retire(pool, backend)
         pool.use(options, backends)
-        self._checks.follow(pool)
+        self._checks.watch(pool)
 
-    def _ways(self, wanted: config.Backend, old: dict[str, Backend]) -> Iterator[DynamicBackend]:
-        address = wanted.address
+    def _targets(self, configured: config.Backend, old: dict[str, Backend]) -> Iterator[DynamicBackend]:
+        address = configured.address
         if not address.startswith(TUNNEL):
             yield DynamicBackend(
-                address, old[address].way.opener if address in old else self._opener(address), wanted.weight
+                address, old[address].target.opener if address in old else self._opener(address), configured.weight
             )
             return
         offer = self.offers.get(address.removeprefix(TUNNEL))
-        for way in () if offer is None else offer.ways:
-            yield attrs.evolve(way, name=f"{address}/{way.name}", weight=way.weight * wanted.weight)
+        for target in () if offer is None else offer.targets:
+            yield attrs.evolve(target, name=f"{address}/{target.name}", weight=target.weight * configured.weight)
 
     def _remove(self, name: str) -> None:
         pool = self.pools.pop(name)
@@ -255,6 +255,6 @@ class Proxy:
     def _retire(self, pool: Pool, backend: Backend) -> None:
         backend.removed = True
         backend.close_idle()
-        self._checks.forget(backend)
+        self._checks.unwatch(backend)
         if backend.active:
             self.leaving.append((pool, backend))

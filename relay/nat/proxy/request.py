@@ -59,9 +59,33 @@ class RequestForwarder:
     """
 
     __slots__ = (
-        "_address", "_answering", "_backend", "_began", "_chunked", "_connection", "_cookie", "_framing", "_head",
-        "_held", "_interim", "_keep", "_key", "_link", "_outlet", "_paused", "_pool", "_proxy", "_request_headers",
-        "_reusable", "_status", "_target", "_tried", "_upgrading", "_whole", "_work", "body",
+        "_address",
+        "_answering",
+        "_backend",
+        "_chunked",
+        "_connection",
+        "_cookie",
+        "_framing",
+        "_head",
+        "_interim",
+        "_keep_alive",
+        "_key",
+        "_link",
+        "_paused",
+        "_pool",
+        "_proxy",
+        "_request_headers",
+        "_response_buffer",
+        "_reusable",
+        "_started_at",
+        "_status",
+        "_target",
+        "_tried",
+        "_upgrading",
+        "_whole",
+        "_work",
+        "_writer",
+        "body",
     )  # fmt: skip
 
     def __init__(
@@ -70,7 +94,7 @@ class RequestForwarder:
         head: ParsedHead,
         proxy: Proxy,
         pool: Pool,
-        asked: RequestHeaders,
+        request_headers: RequestHeaders,
         target: str,
         address: str,
     ) -> None:
@@ -78,15 +102,15 @@ class RequestForwarder:
         self._head = head
         self._proxy = proxy
         self._pool = pool
-        self._request_headers = asked
+        self._request_headers = request_headers
         self.body: RequestBody | None = None
         self._backend: Backend | None = None
         self._link: BackendConnection | None = None
         self._framing: Framing | None = None
         """The parser that finds the end of the response body, or None if the body ends when the connection closes."""
-        self._held = self._cookie = b""
+        self._response_buffer = self._cookie = b""
         self._status = self._interim = 0
-        self._answering = self._upgrading = self._chunked = self._keep = self._reusable = self._paused = False
+        self._answering = self._upgrading = self._chunked = self._keep_alive = self._reusable = self._paused = False
         self._target = target
         self._address = address
         self._key = b""
@@ -94,8 +118,8 @@ class RequestForwarder:
         self._whole: bytes | None = b""
         """The request body, if all of it arrived with the headers."""
         self._work: Deferred[Any] | None = None
-        self._outlet: ResponseWriter | None = None
-        self._began = 0.0
+        self._writer: ResponseWriter | None = None
+        self._started_at = 0.0
         if head.length:
             self.body = RequestBody(head.length, pool.options.body_bytes_max, head.expects, connection)
 
@@ -135,11 +159,11 @@ class RequestForwarder:
         if self._answering:
             return False
         if self._link is None:
-            self._failed(f"no connection within {self._proxy.options.connect_s:g} s", LATE, again=True)
+            self._failed(f"no connection within {self._proxy.options.connect_s:g} s", LATE, may_retry=True)
         elif self._waits_for_client():
             self._refuse(SLOW)
         else:
-            self._failed(f"no answer within {self._pool.options.answer_s:g} s", LATE, again=False)
+            self._failed(f"no answer within {self._pool.options.answer_s:g} s", LATE, may_retry=False)
         return True
 
     def progressed(self) -> None:
@@ -153,8 +177,8 @@ class RequestForwarder:
     # --- the request ------------------------------------------------------------------------------------------------
 
     def _waits_for_client(self) -> bool:
-        body, outlet = self.body, self._outlet
-        return body is not None and not body.whole and not (outlet is not None and outlet.blocked)
+        body, writer = self.body, self._writer
+        return body is not None and not body.whole and not (writer is not None and writer.blocked)
 
     def _find_key(self) -> None:
         options, headers = self._pool.options, self._head.headers
@@ -175,16 +199,16 @@ class RequestForwarder:
             return
         self._backend = backend
         backend.active += 1
-        if backend.way.seen is not None:
-            self._began = self._proxy.clock.seconds()
+        if backend.target.on_request is not None:
+            self._started_at = self._proxy.clock.seconds()
         if pool.keyed and pool.options.policy == "cookie":
-            self._set_cookie(backend.mark != self._key)
+            self._set_cookie(backend.sticky_id != self._key)
         if backend.idle and not fresh:
             self._send(backend.idle.pop())
             return
         link = BackendConnection(backend)
         self._connection.watch()
-        work = self._work = maybeDeferred(backend.way.opener.open, link, self._connection.client)
+        work = self._work = maybeDeferred(backend.target.opener.open, link, self._connection.client)
         work.addBoth(self._opened, work, link)
 
     def _opened(self, result: object, work: Deferred[Any], link: BackendConnection) -> None:
@@ -193,22 +217,22 @@ class RequestForwarder:
             return
         self._work = None
         if isinstance(result, Failure):
-            self._failed(result.getErrorMessage() or type(result.value).__name__, NO_ANSWER, again=True)
+            self._failed(result.getErrorMessage() or type(result.value).__name__, NO_ANSWER, may_retry=True)
         elif not link.usable:
-            self._failed("it closed the connection at once", NO_ANSWER, again=True)
+            self._failed("it closed the connection at once", NO_ANSWER, may_retry=True)
         else:
             self._send(link)
 
     def _send(self, link: BackendConnection) -> None:
-        head, asked, whole = self._head, self._request_headers, self._whole
+        head, request_headers, whole = self._head, self._request_headers, self._whole
         self._link = link
         link.user = self
         link.backend.requests += 1
         if not head.length:
-            last = b"Content-Length: 0\r\n" if asked.sized else b""
-            if asked.upgrade and not head.old:
+            last = b"Content-Length: 0\r\n" if request_headers.sized else b""
+            if request_headers.upgrade and not head.old:
                 self._upgrading = True
-                last += b"Connection: upgrade\r\nUpgrade: %b\r\n" % asked.upgrade
+                last += b"Connection: upgrade\r\nUpgrade: %b\r\n" % request_headers.upgrade
         elif whole is None and head.length == CHUNKED:
             last = b"Transfer-Encoding: chunked\r\n"
         else:
@@ -216,7 +240,8 @@ class RequestForwarder:
         first = f"{head.method} {self._target} HTTP/1.1\r\n".encode("latin-1")
         self._connection.watch()
         link.transport.write(
-            b"%b%bX-Request-Id: %b\r\n%b\r\n%b" % (first, asked.lines, asked.id or self._proxy.id(), last, whole or b"")
+            b"%b%bX-Request-Id: %b\r\n%b\r\n%b"
+            % (first, request_headers.lines, request_headers.id or self._proxy.id(), last, whole or b"")
         )
         if whole is None:
             self._stream(link)
@@ -225,9 +250,9 @@ class RequestForwarder:
         """Stream the request body to the backend, with backpressure."""
         assert self.body is not None
         connection = self._connection
-        outlet = self._outlet = ResponseWriter(connection.factory.later, connection.watch)
-        link.transport.registerProducer(outlet, True)
-        sending = outlet.send(link.transport.write, self.body.pieces(), None, self._head.length == CHUNKED)
+        writer = self._writer = ResponseWriter(connection.factory.later, connection.watch)
+        link.transport.registerProducer(writer, True)
+        sending = writer.send(link.transport.write, self.body.pieces(), None, self._head.length == CHUNKED)
         work = self._work = Deferred.fromCoroutine(sending)
         work.addBoth(self._sent, work)
 
@@ -254,7 +279,7 @@ class RequestForwarder:
             if self._answering:
                 self._pass(b"", data)
             else:
-                self._read_head(self._held + data if self._held else data)
+                self._read_head(self._response_buffer + data if self._response_buffer else data)
         except (BadBackendResponse, BadFraming) as error:
             self._broke(str(error), False)
 
@@ -264,20 +289,20 @@ class RequestForwarder:
             if self._chunked:
                 self._connection.write(LAST_CHUNK)
             self._release_backend(False)
-            self._connection.finished(self._keep)
+            self._connection.finished(self._keep_alive)
         else:
-            no_response = not (self._answering or self._held or self._interim)
+            no_response = not (self._answering or self._response_buffer or self._interim)
             self._broke(
                 f"it closed the connection before {'' if no_response else 'the end of '}its answer", no_response
             )
 
-    def _set_cookie(self, wanted: bool) -> None:
+    def _set_cookie(self, enabled: bool) -> None:
         assert self._backend is not None
         name, secure = self._pool.options.cookie.encode(), b"; Secure" if self._request_headers.secure else b""
-        line = b"Set-Cookie: %b=%b; Path=/; HttpOnly; SameSite=Lax%b\r\n" % (name, self._backend.mark, secure)
-        self._cookie = line if wanted else b""
+        line = b"Set-Cookie: %b=%b; Path=/; HttpOnly; SameSite=Lax%b\r\n" % (name, self._backend.sticky_id, secure)
+        self._cookie = line if enabled else b""
 
-    def _keeps(self) -> bool:
+    def _can_keep_alive(self) -> bool:
         """Return whether the client's connection can be kept alive for another request."""
         body = self.body
         if body is not None and (not body.whole or body.failure is not None):
@@ -296,9 +321,9 @@ class RequestForwarder:
                     )
                 if not b"HTTP/1.".startswith(data[:7]) or b"\n\n" in data:
                     raise BadBackendResponse("its response is not valid HTTP/1.1")
-                self._held = data
+                self._response_buffer = data
                 return
-            answer, data = headers.answer(data[:end]), data[end:]
+            answer, data = headers.parse_response(data[:end]), data[end:]
             if answer.status >= 200:
                 self._begin(answer, data)
                 return
@@ -312,10 +337,10 @@ class RequestForwarder:
     def _begin(self, answer: ResponseHeaders, data: bytes) -> None:
         head, length, status = self._head, answer.length, answer.status
         assert self._backend is not None
-        self._backend.in_a_row = 0
+        self._backend.consecutive_failures = 0
         self._status = status
-        self._reusable = answer.keep
-        keep = self._keeps()
+        self._reusable = answer.keep_alive
+        keep_alive = self._can_keep_alive()
         lines = b"Content-Length: %d\r\n" % length if length >= 0 and status != 204 else b""
         if status == 204 or status == 304 or head.method == "HEAD":
             self._framing = ContentLengthFraming(0)
@@ -324,11 +349,11 @@ class RequestForwarder:
         else:
             self._framing = ChunkedFraming() if length == CHUNKED else None
             self._chunked = not head.old
-            keep = keep and self._chunked
+            keep_alive = keep_alive and self._chunked
             lines = b"Transfer-Encoding: chunked\r\n" if self._chunked else b""
-        self._keep = keep
-        if not keep or head.old:
-            lines += b"Connection: keep-alive\r\n" if keep else b"Connection: close\r\n"
+        self._keep_alive = keep_alive
+        if not keep_alive or head.old:
+            lines += b"Connection: keep-alive\r\n" if keep_alive else b"Connection: close\r\n"
         self._pass(b"%b%b%b\r\n" % (answer.lines, self._cookie, lines), data)
 
     def _pass(self, start: bytes, data: bytes) -> None:
@@ -349,7 +374,7 @@ class RequestForwarder:
         if done:
             self.unblocked()
             self._release_backend(self._reusable and not rest)
-            connection.finished(self._keep)
+            connection.finished(self._keep_alive)
             return
         connection.watch()
         if connection.outlet.blocked and not self._paused:
@@ -365,11 +390,11 @@ class RequestForwarder:
         link = self._release_backend(False)
         assert link is not None
         backend, proxy = link.backend, self._proxy
-        backend.in_a_row = 0
+        backend.consecutive_failures = 0
         backend.active += 1
         proxy.spliced += 1
 
-        def take(transport: Any, data: bytes, lost: Callable[[], None]) -> None:
+        def take_over(transport: Any, data: bytes, lost: Callable[[], None]) -> None:
             def ended() -> None:
                 backend.active -= 1
                 proxy.spliced -= 1
@@ -379,26 +404,26 @@ class RequestForwarder:
 
         upgrade = b"Connection: upgrade\r\nUpgrade: %b\r\n\r\n" % answer.upgrade
         self._connection.write(answer.lines + self._cookie + upgrade + early)
-        self._connection.hand_over(take)
+        self._connection.hand_over(take_over)
 
     # --- completion -------------------------------------------------------------------------------------------------
 
-    def _broke(self, why: str, no_response: bool) -> None:
+    def _broke(self, reason: str, no_response: bool) -> None:
         link, backend = self._link, self._backend
         assert link is not None and backend is not None
         if not (no_response and link.used):
-            self._failed(why, NO_ANSWER, again=False)
+            self._failed(reason, NO_ANSWER, may_retry=False)
         elif self._whole is not None and self._head.method in IDEMPOTENT:
             self._release_backend(False, report=False)
             self._try(NO_ANSWER, fresh=True)
         else:
             self._refuse(NO_ANSWER)
 
-    def _failed(self, why: str, refusal: HttpError, again: bool) -> None:
+    def _failed(self, reason: str, refusal: HttpError, may_retry: bool) -> None:
         backend = self._backend
         assert backend is not None
-        self._pool.failed(backend, why)
-        if again:
+        self._pool.failed(backend, reason)
+        if may_retry:
             self._tried += (backend,)
             self._release_backend(False, report=False)
             self._try(refusal)
@@ -414,13 +439,13 @@ class RequestForwarder:
         self._status = refused.status
         self._pool.answers[refused.status // 100] += 1
         self._release_backend(False)
-        keep = self._keeps()
+        keep_alive = self._can_keep_alive()
         response = plain(refused)
         assert isinstance(response.body, bytes)
-        words = b"close" if not keep else b"keep-alive" if self._head.old else b""
+        words = b"close" if not keep_alive else b"keep-alive" if self._head.old else b""
         start = head_of(response.status, response.headers, b"Content-Length: %d\r\n" % len(response.body), words)
         connection.write(start if self._head.method == "HEAD" else start + response.body)
-        connection.finished(keep)
+        connection.finished(keep_alive)
 
     def _release_backend(self, reusable: bool, report: bool = True) -> BackendConnection | None:
         link, backend, work = self._link, self._backend, self._work
@@ -430,17 +455,17 @@ class RequestForwarder:
         backend.active -= 1
         if work is not None:
             work.cancel()
-        if self._outlet is not None and link is not None:
-            self._outlet.forget()
-            self._outlet = None
+        if self._writer is not None and link is not None:
+            self._writer.forget()
+            self._writer = None
             if link.usable:
                 link.transport.unregisterProducer()
         if link is not None and self._status != HTTPStatus.SWITCHING_PROTOCOLS:
             if reusable and work is None:
-                backend.keep(link, self._proxy.now, self._proxy.options.idle_connections_max)
+                backend.add_idle(link, self._proxy.now, self._proxy.options.idle_connections_max)
             else:
                 link.drop()
-        if report and backend.way.seen is not None:
-            seconds = self._proxy.clock.seconds() - self._began
-            backend.way.seen(self._head.method, self._target, self._status, seconds, self._address)
+        if report and backend.target.on_request is not None:
+            seconds = self._proxy.clock.seconds() - self._started_at
+            backend.target.on_request(self._head.method, self._target, self._status, seconds, self._address)
         return link

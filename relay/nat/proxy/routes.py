@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote
 
 from relay.config.proxy import Route
 from relay.http.message import HttpError
-from relay.nat.proxy.validation import place_of
+from relay.nat.proxy.validation import host_and_path_of
 from relay.util.addresses import NetworkFilter
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ Rank = tuple[int, int, int]
 
 def rank_of(route: Route) -> Rank:
     """Return a route's rank. The matching route with the highest rank wins."""
-    host, path = place_of(route)
+    host, path = host_and_path_of(route)
     return route.priority, len(host) if host[:1] in ("", "*") else EXACT, len(path)
 
 
@@ -75,7 +75,7 @@ class RouteEntry:
         self.route = route
         self.pool = pool
         self.host_header = b""
-        self.prefix = place_of(route)[1]
+        self.prefix = host_and_path_of(route)[1]
         self.below = self.prefix + "/"
         self.rank = rank_of(route)
         self.networks = NetworkFilter(route.allow, route.deny) if route.allow or route.deny else None

@@ -61,8 +61,8 @@ class Splice(TimerEntry, protocol.Protocol):
     def connectionMade(self) -> None:
         """Register each connection as the other's producer."""
         self._link.user = self
-        self.transport.registerProducer(_Valve(self._link.transport), True)
-        self._link.transport.registerProducer(_Valve(self.transport), True)
+        self.transport.registerProducer(_PauseOnlyProducer(self._link.transport), True)
+        self._link.transport.registerProducer(_PauseOnlyProducer(self.transport), True)
         self._wheel.add(self, self._silence_s)
 
     def dataReceived(self, data: bytes) -> None:
@@ -81,7 +81,7 @@ class Splice(TimerEntry, protocol.Protocol):
         self._ended()
 
 
-class _Valve:
+class _PauseOnlyProducer:
     """A producer that pauses and resumes a transport, but never closes it.
 
     If the transport itself were registered as the producer, Twisted would close it together with its consumer.

@@ -10,7 +10,7 @@ from typing import Final
 from relay.config.addresses import host_and_port
 from relay.config.proxy import Outside, Pool, Proxy, Route, Table
 from relay.errors import BadName
-from relay.nat.proxy.child_process import found
+from relay.nat.proxy.child_process import find_executable
 from relay.nat.proxy.connectors import MAJULA_NODE, PROCEDURE, TUNNEL, UNIX
 from relay.wire.names import check_name
 
@@ -36,7 +36,7 @@ def of_section(options: Proxy) -> Iterator[str]:
         return
     if outside.listen.startswith((UNIX, TUNNEL, PROCEDURE, MAJULA_NODE)) or of_address(outside.listen):
         yield f"outside.listen: expected HOST:PORT, such as 0.0.0.0:80, got {outside.listen!r}"
-    if found(outside.program or options.driver) is None:
+    if find_executable(outside.program or options.driver) is None:
         yield f"outside.program: there is no program {outside.program or options.driver}; install it, or name its file"
     if outside.include and options.driver != "nginx":
         yield "outside.include: is for the driver nginx"
@@ -53,17 +53,17 @@ def problems(table: Table, options: Proxy) -> Iterator[str]:
         if pools.setdefault(pool.name, index) != index:
             yield f"pools[{index}].name: {pool.name!r} is the name of pools[{pools[pool.name]}] too"
         yield from (f"pools[{index}].{each}" for each in _backends(pool))
-    places: dict[tuple[str, str, int], int] = {}
+    seen_routes: dict[tuple[str, str, int], int] = {}
     for index, route in enumerate(table.routes):
         yield from (f"routes[{index}].{each}" for each in of_route(route))
         if route.pool not in pools:
             yield f"routes[{index}].pool: there is no pool {route.pool!r}"
-        first = places.setdefault((*place_of(route), route.priority), index)
+        first = seen_routes.setdefault((*host_and_path_of(route), route.priority), index)
         if first != index:
             yield f"routes[{index}]: routes[{first}] has the same host, path and priority"
 
 
-def place_of(route: Route) -> tuple[str, str]:
+def host_and_path_of(route: Route) -> tuple[str, str]:
     """Return a route's host and its path without a trailing slash."""
     return route.host, route.path.rstrip("/")
 

@@ -45,36 +45,36 @@ class TableHistory:
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
-        self.kept = SavedVersions()
+        self.saved = SavedVersions()
         if file is not None and file.exists():
             try:
-                self.kept = msgspec.json.decode(file.read_bytes(), type=SavedVersions)
+                self.saved = msgspec.json.decode(file.read_bytes(), type=SavedVersions)
             except (OSError, msgspec.DecodeError) as error:
                 raise errors.ConfigError(f"{file}: {error}; remove it to use only the configuration") from None
 
     @property
     def newest(self) -> Version:
         """The active version."""
-        return self.kept.versions[-1]
+        return self.saved.versions[-1]
 
     def get(self, number: int) -> Version:
         """Return version ``number``. Raises ``NotFound``."""
-        for each in self.kept.versions:
+        for each in self.saved.versions:
             if each.number == number:
                 return each
-        first = self.kept.versions[0].number
+        first = self.saved.versions[0].number
         raise errors.NotFound(f"there is no version {number} of the table; {first} to {self.newest.number} are kept")
 
-    def add(self, table: Table, time: float, by: str, what: str) -> None:
+    def add(self, table: Table, time: float, by: str, description: str) -> None:
         """Add ``table`` as a new version if it differs from the newest. Raises ``Unavailable`` if saving fails."""
-        versions = self.kept.versions
+        versions = self.saved.versions
         if table != self.newest.table:
-            versions = (*versions, Version(self.newest.number + 1, time, by, what, table))[-VERSIONS_MAX - 1 :]
-        kept = SavedVersions(table if by == BY_FILE else self.kept.configured, versions)
-        if self._file is not None and kept != self.kept:
+            versions = (*versions, Version(self.newest.number + 1, time, by, description, table))[-VERSIONS_MAX - 1 :]
+        saved = SavedVersions(table if by == BY_FILE else self.saved.configured, versions)
+        if self._file is not None and saved != self.saved:
             try:
                 self._file.parent.mkdir(parents=True, exist_ok=True)
-                atomic_write(self._file, msgspec.json.encode(kept))
+                atomic_write(self._file, msgspec.json.encode(saved))
             except OSError as error:
                 raise errors.Unavailable(f"{self._file} cannot be written: {error.strerror or error}") from None
-        self.kept = kept
+        self.saved = saved

@@ -21,8 +21,8 @@ from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.messages import TunnelRequest
 from relay.wire.tunnels.stream import Sink
 
-INWARDS: Final = 0
-OUTWARDS: Final = 1
+INBOUND: Final = 0
+OUTBOUND: Final = 1
 """Traffic directions: inwards is from external clients to the tunnel client, and outwards is the reverse."""
 
 
@@ -61,22 +61,22 @@ class Tunnel:
     def __init__(
         self,
         name: TunnelEndpoint,
-        carrier: ServerMuxSession,
+        mux_session: ServerMuxSession,
         number: int,
-        wanted: TunnelRequest,
+        request: TunnelRequest,
         account: Account,
         wheel: TimerWheel,
     ) -> None:
         self.name = name
-        self.carrier = carrier
+        self.mux_session = mux_session
         self.number = number
-        self.wanted = wanted
+        self.request = request
         self.account = account
         self.wheel = wheel
         self.healthy = True
         self.bytes = [0, 0]
         self.streams = self.opened = self.refused = self.credit = 0
-        self._buckets = buckets(wanted.bytes_per_s_max, wheel.clock.seconds())
+        self._buckets = buckets(request.bytes_per_s_max, wheel.clock.seconds())
 
     def open(self, sink: Sink, host: str = "", port: int = 0, to_host: str = "", to_port: int = 0) -> MeteredStream:
         """Open a stream to the tunnel client for an external connection. Raises ``Full``."""
@@ -106,7 +106,7 @@ class Tunnel:
         now = self.wheel.clock.seconds()
         return max(each[direction].take(size, now) for each in (self._buckets, account.buckets) if each is not None)
 
-    def lets_pass(self, direction: int, size: int) -> bool:
+    def allow_datagram(self, direction: int, size: int) -> bool:
         """Return whether the rate limit and quota allow a datagram of ``size`` bytes, and charge for it if so."""
         if self.count(direction, 0) or self.account.spent:
             self.refused += 1
@@ -119,24 +119,24 @@ class TunnelEndpoint:
     """A public tunnel name, with its port or proxy route (the ingress) and the tunnels that serve it.
 
     Args:
-        wanted: The first tunnel's request, with the name and host filled in.
+        request: The first tunnel's request, with the name and host filled in.
         make_ingress: Creates the ingress. It may raise ``RelayError``.
     """
 
     def __init__(
-        self, wanted: TunnelRequest, owner: tuple[str, str], make_ingress: Callable[[TunnelEndpoint], Ingress]
+        self, request: TunnelRequest, owner: tuple[str, str], make_ingress: Callable[[TunnelEndpoint], Ingress]
     ) -> None:
-        self.wanted = wanted
+        self.request = request
         self.owner = owner
         self.tunnels: list[Tunnel] = []
         self.refused = 0
-        self._networks = NetworkFilter(wanted.allow, wanted.deny)
-        self.door = make_ingress(self)
+        self._networks = NetworkFilter(request.allow, request.deny)
+        self.ingress = make_ingress(self)
 
     def usable(self) -> list[Tunnel]:
         """Return the healthy tunnels whose client is connected. If there are none, return all healthy tunnels."""
         healthy = [each for each in self.tunnels if each.healthy]
-        return [each for each in healthy if each.carrier.attached] or healthy
+        return [each for each in healthy if each.mux_session.attached] or healthy
 
     def choose(self, host: str) -> Tunnel:
         """Choose the tunnel for a new connection from ``host``. Raises ``Denied`` or ``Unavailable``."""
@@ -151,10 +151,10 @@ class TunnelEndpoint:
             raise
         if len(usable) == 1:
             return usable[0]
-        if self.wanted.balance == "sticky":
+        if self.request.balance == "sticky":
             return max(usable, key=lambda each: _affinity(each, host))
         # Smooth weighted round robin: weights 2 and 1 give a, b, a.
-        weights = [each.wanted.weight if self.wanted.balance == "weighted" else 1 for each in usable]
+        weights = [each.request.weight if self.request.balance == "weighted" else 1 for each in usable]
         for each, weight in zip(usable, weights, strict=True):
             each.credit += weight
         chosen = max(usable, key=lambda each: each.credit)
@@ -167,5 +167,5 @@ def _affinity(tunnel: Tunnel, host: str) -> float:
 
     With this method, removing a tunnel reassigns only the clients that were using it.
     """
-    digest = blake2b(f"{host} {tunnel.carrier.lease.ticket} {tunnel.number}".encode(), digest_size=6).digest()
-    return -tunnel.wanted.weight / log((int.from_bytes(digest) + 1) / (2**48 + 1))
+    digest = blake2b(f"{host} {tunnel.mux_session.lease.ticket} {tunnel.number}".encode(), digest_size=6).digest()
+    return -tunnel.request.weight / log((int.from_bytes(digest) + 1) / (2**48 + 1))

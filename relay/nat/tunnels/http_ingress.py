@@ -36,26 +36,27 @@ class HttpIngress:
     port = 0
 
     def __init__(self, name: TunnelEndpoint, proxy: Proxy, base: str, soon: Soon, config: Tunnels) -> None:
-        wanted = name.wanted
-        self.url = base.format(wanted.host) + wanted.path
+        request = name.request
+        self.url = base.format(request.host) + request.path
         self._name = name
         self._proxy = proxy
         self._soon = soon
         self._route = Route(
-            host=wanted.host, path=wanted.path or "/", pool=TUNNEL + wanted.name, allow=wanted.allow, deny=wanted.deny
+            host=request.host, path=request.path or "/", pool=TUNNEL + request.name,
+            allow=request.allow, deny=request.deny
         )
         self._limits = Pool(
             name=self._route.pool, body_bytes_max=config.body_bytes_max, answer_s=config.answer_s,
             silence_s=config.silence_s,
         )  # fmt: skip
-        self._ways: dict[Tunnel, DynamicBackend] = {}
+        self._backends: dict[Tunnel, DynamicBackend] = {}
         self._offer()
 
     def changed(self) -> None:
         """Update the proxy's backends to match the usable tunnels."""
         usable = self._name.usable()
-        if usable != list(self._ways):
-            self._ways = {each: self._ways.get(each) or self._way(each) for each in usable}
+        if usable != list(self._backends):
+            self._backends = {each: self._backends.get(each) or self._backend_for(each) for each in usable}
             self._offer()
 
     def secret_for(self, tunnel: Tunnel) -> bytes:
@@ -67,18 +68,18 @@ class HttpIngress:
 
     def close(self) -> None:
         """Remove the route from the proxy."""
-        self._proxy.withdraw(self._name.wanted.name)
+        self._proxy.withdraw(self._name.request.name)
 
-    def _way(self, tunnel: Tunnel) -> DynamicBackend:
-        wanted, opener = tunnel.wanted, _Opener(tunnel, self._soon)
+    def _backend_for(self, tunnel: Tunnel) -> DynamicBackend:
+        request, opener = tunnel.request, _Opener(tunnel, self._soon)
         return DynamicBackend(
-            f"{tunnel.carrier.label}-{tunnel.number}", opener, wanted.weight, shared=not wanted.announced
+            f"{tunnel.mux_session.label}-{tunnel.number}", opener, request.weight, shared=not request.announced
         )
 
     def _offer(self) -> None:
-        wanted = self._name.wanted
-        backends, policy = list(self._ways.values()), POLICIES[wanted.balance]
-        self._proxy.offer(wanted.name, backends, self._route, policy, self._limits, wanted.host_header)
+        request = self._name.request
+        backends, policy = list(self._backends.values()), POLICIES[request.balance]
+        self._proxy.offer(request.name, backends, self._route, policy, self._limits, request.host_header)
 
 
 class _Opener:
@@ -116,7 +117,7 @@ class ByteStream(Protocol):
     def close(self) -> None:
         """Close once all data has been sent."""
 
-    def reset(self, why: str, /) -> None:
+    def reset(self, reason: str, /) -> None:
         """Close immediately."""
 
 
@@ -176,19 +177,19 @@ class StreamTransport:
         """Close the connection, since HTTP does not use half-close."""
         self.loseConnection()
 
-    def closed(self, why: str) -> None:
+    def closed(self, cause: str) -> None:
         """Notify the protocol that the stream has closed, in a later reactor iteration."""
         protocol, self._protocol = self._protocol, None
         if protocol is not None:
-            reason = Failure(ConnectionLost(why) if why else ConnectionDone())
+            reason = Failure(ConnectionLost(cause) if cause else ConnectionDone())
             self._soon(lambda: self._lost(protocol, reason))
 
-    def writable(self, yes: bool) -> None:
+    def writable(self, is_writable: bool) -> None:
         """Pause or resume the producer."""
-        if self._full == yes:
-            self._full = not yes
+        if self._full == is_writable:
+            self._full = not is_writable
             if self._producer is not None:
-                (self._producer.resumeProducing if yes else self._producer.pauseProducing)()
+                (self._producer.resumeProducing if is_writable else self._producer.pauseProducing)()
 
     def _resume(self) -> None:
         if not self._paused:

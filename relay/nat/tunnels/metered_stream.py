@@ -19,7 +19,7 @@ class MeteredStream:
     __slots__ = ("_full", "_paused", "_sink", "_stream", "_tunnel", "_waits")
 
     def __init__(self, tunnel: Tunnel, opening: StreamOpenInfo, sink: Sink) -> None:
-        self._stream = tunnel.carrier.mux.open(opening, self)
+        self._stream = tunnel.mux_session.mux.open(opening, self)
         self._tunnel: Tunnel | None = tunnel
         self._sink = sink
         self._full = self._paused = False
@@ -45,10 +45,10 @@ class MeteredStream:
         self._leave()
         self._stream.close()
 
-    def reset(self, why: str) -> None:
+    def reset(self, reason: str) -> None:
         """Abort the stream."""
         self._leave()
-        self._stream.reset(why)
+        self._stream.reset(reason)
 
     def pause(self) -> None:
         """Pause delivery to the external client."""
@@ -74,15 +74,15 @@ class MeteredStream:
         """Notify the sink that the tunneled service has finished sending (half-close)."""
         self._sink.ended()
 
-    def closed(self, why: str) -> None:
+    def closed(self, reason: str) -> None:
         """Stop counting the stream against the user's quota, and notify the sink that it has closed."""
         self._leave()
-        self._sink.closed(why)
+        self._sink.closed(reason)
 
-    def writable(self, yes: bool) -> None:
+    def writable(self, is_writable: bool) -> None:
         """Report whether the external client may send more, considering both flow control and the rate limit."""
-        self._full = not yes
-        self._sink.writable(yes and self._waits[0] is None)
+        self._full = not is_writable
+        self._sink.writable(is_writable and self._waits[0] is None)
 
     def _wait(self, direction: int, wait_s: float) -> bool:
         """Pause one direction of the stream for ``wait_s`` seconds, once the current bytes have been delivered.
@@ -98,14 +98,14 @@ class MeteredStream:
         before = self._waits[direction]
         if before is not None:
             before.cancel()
-        self._waits[direction] = tunnel.wheel.after(wait_s, lambda: self._paid(direction))
+        self._waits[direction] = tunnel.wheel.after(wait_s, lambda: self._throttle_ended(direction))
         if direction:
             self._stream.pause()
         else:
             self._sink.writable(False)
         return True
 
-    def _paid(self, direction: int) -> None:
+    def _throttle_ended(self, direction: int) -> None:
         self._waits[direction] = None
         if not direction:
             self._sink.writable(not self._full)

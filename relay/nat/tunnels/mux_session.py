@@ -96,9 +96,9 @@ class ServerMuxSession:
         except RemoteProtocolError as error:
             self.close(str(error))
 
-    def writable(self, yes: bool) -> None:
+    def writable(self, is_writable: bool) -> None:
         """Record whether the connection can accept more data."""
-        self.mux.writable(yes)
+        self.mux.writable(is_writable)
 
     def cut(self, gently: bool = False) -> None:
         """Close the current connection but keep the streams."""
@@ -109,11 +109,11 @@ class ServerMuxSession:
             connection.cut(gently)
             self._changed()
 
-    def close(self, why: str) -> None:
+    def close(self, reason: str) -> None:
         """Close the carrier and all its streams, and notify the client."""
         if not self.mux.over:
-            self.mux.close(why)
-            self.left(why)
+            self.mux.close(reason)
+            self.left(reason)
 
     def tick(self) -> None:
         """Send keep-alives, and enforce the idle and reconnect timeouts."""
@@ -129,7 +129,7 @@ class ServerMuxSession:
 
     def _changed(self) -> None:
         for tunnel in self.tunnels.values():
-            tunnel.name.door.changed()
+            tunnel.name.ingress.changed()
 
     # --- StreamAcceptor ---------------------------------------------------------------------------------------------
 
@@ -141,9 +141,9 @@ class ServerMuxSession:
         """Forward a datagram to an external client."""
         tunnel = self.tunnels.get(number)
         if tunnel is not None:
-            tunnel.name.door.answer(tunnel, flow, data)
+            tunnel.name.ingress.answer(tunnel, flow, data)
 
-    def left(self, why: str) -> None:
+    def left(self, reason: str) -> None:
         """Close the connection and report that the carrier has ended."""
         self.cut(gently=True)
         self._ended(self)

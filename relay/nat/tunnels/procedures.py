@@ -35,14 +35,14 @@ class TunnelProcedures:
     @app.pull
     def close(self, ctx: app.Context, number: Number) -> None:
         """Stop accepting connections for a tunnel. Its open streams continue."""
-        tunnel = self._registry.carrier_of(ctx.session).tunnels.get(number)
+        tunnel = self._registry.mux_session_of(ctx.session).tunnels.get(number)
         if tunnel is not None:
             self._registry.close(tunnel)
 
     @app.pull
     def health(self, ctx: app.Context, number: Number, healthy: bool) -> None:
         """Report whether the service behind a tunnel is responding."""
-        tunnel = self._registry.carrier_of(ctx.session).tunnels.get(number)
+        tunnel = self._registry.mux_session_of(ctx.session).tunnels.get(number)
         if tunnel is not None and tunnel.healthy != healthy:
             tunnel.healthy = healthy
-            tunnel.name.door.changed()
+            tunnel.name.ingress.changed()

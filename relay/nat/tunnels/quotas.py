@@ -45,8 +45,8 @@ class Account:
     @property
     def spent(self) -> str:
         """An error message if the daily quota is exhausted, and otherwise ''."""
-        most = self.quota.bytes_per_day_max
-        return f"the daily quota of {most} bytes is used up (bytes_per_day_max)" if 0 < most <= self.today else ""
+        limit = self.quota.bytes_per_day_max
+        return f"the daily quota of {limit} bytes is used up (bytes_per_day_max)" if 0 < limit <= self.today else ""
 
 
 class Accounts:
@@ -88,7 +88,9 @@ class Accounts:
         own = isinstance(quota, OwnQuota) and quota.ports
         reserved = [] if own else [port_range(each) for other in self.config.quotas for each in other.ports]
         for each in own or self.config.quota.ports:
-            yield from (port for port in port_range(each) if not any(port in taken for taken in reserved))
+            yield from (
+                port for port in port_range(each) if not any(port in reserved_range for reserved_range in reserved)
+            )
 
     def has_host(self, quota: Quota, host: str) -> bool | None:
         """Check whether tunnels under ``quota`` may use the host name ``host``.

@@ -61,7 +61,7 @@ class TunnelRegistry:
     ) -> None:
         self.accounts = Accounts(config)
         self.names: dict[str, TunnelEndpoint] = {}
-        self.carriers: dict[str, ServerMuxSession] = {}
+        self.mux_sessions: dict[str, ServerMuxSession] = {}
         self._node = node
         self._wheel = wheel
         self._soon = soon
@@ -76,56 +76,59 @@ class TunnelRegistry:
             raise errors.Denied("no permission `expose`")
         if self._stopping():
             raise errors.Unavailable("the node is draining and accepts no new tunnels")
-        config, carrier, before = self.accounts.config, self.carriers.get(ticket), self._of.get(session)
-        if carrier is not None and (carrier.owner[0], carrier.identity.user) != (session.realm.name, session.user):
-            carrier = None
-        if before is not None and before is not carrier:
+        config, mux_session, before = self.accounts.config, self.mux_sessions.get(ticket), self._of.get(session)
+        if (
+            mux_session is not None
+            and (mux_session.owner[0], mux_session.identity.user) != (session.realm.name, session.user)
+        ):
+            mux_session = None
+        if before is not None and before is not mux_session:
             before.close("the session has asked for another carrier")
-        if carrier is None:
-            self._check_room(session)
+        if mux_session is None:
+            self._check_quota(session)
             windows = FlowWindows(config.streams_max, config.window_bytes_max, config.windows_bytes_max)
             lease = Lease(self._random_bytes(TICKET_BYTES // 2).hex(), config.away_s, windows)
-            carrier = self.carriers[lease.ticket] = ServerMuxSession(
+            mux_session = self.mux_sessions[lease.ticket] = ServerMuxSession(
                 lease, session, self._wheel.clock.seconds, self._soon, self._ended
             )
-        if carrier.session is not None:
-            self._of.pop(carrier.session, None)
-        carrier.session, self._of[session] = session, carrier
-        self._check(carrier, session)
-        return msgspec.structs.replace(carrier.lease, tunnels=tuple(carrier.tunnels))
+        if mux_session.session is not None:
+            self._of.pop(mux_session.session, None)
+        mux_session.session, self._of[session] = session, mux_session
+        self._check(mux_session, session)
+        return msgspec.structs.replace(mux_session.lease, tunnels=tuple(mux_session.tunnels))
 
-    def greeted(self, ticket: bytes) -> ServerMuxSession | None:
+    def find_by_ticket(self, ticket: bytes) -> ServerMuxSession | None:
         """Return the carrier that ``ticket`` identifies, or None if there is no such carrier or no session owns it."""
-        carrier = self.carriers.get(ticket.decode("latin-1"))
-        return carrier if carrier is not None and carrier.session is not None else None
+        mux_session = self.mux_sessions.get(ticket.decode("latin-1"))
+        return mux_session if mux_session is not None and mux_session.session is not None else None
 
-    def carrier_of(self, session: Session) -> ServerMuxSession:
+    def mux_session_of(self, session: Session) -> ServerMuxSession:
         """Return the session's carrier. Raises ``NotFound``."""
-        carrier = self._of.get(session)
-        if carrier is None:
+        mux_session = self._of.get(session)
+        if mux_session is None:
             raise errors.NotFound(f"this session has no carrier: call {PREFIX}.carrier first", temporary=True)
-        return carrier
+        return mux_session
 
-    def open(self, session: Session, number: int, wanted: TunnelRequest) -> TunnelGrant:
+    def open(self, session: Session, number: int, request: TunnelRequest) -> TunnelGrant:
         """Open tunnel ``number`` on the session's carrier. Raises ``RelayError``.
 
         Repeating the request for a tunnel that is already open is not an error.
         """
-        carrier = self.carrier_of(session)
-        tunnel = carrier.tunnels.get(number)
+        mux_session = self.mux_session_of(session)
+        tunnel = mux_session.tunnels.get(number)
         if tunnel is None:
             account = self.accounts.of(session.identity, self._wheel.clock.seconds())
-            wanted = self._allowed(session, account, wanted)
-            name = self._name(carrier, account, wanted)
-            replaced = list(name.tunnels) if wanted.balance == "alone" else []
-            tunnel = carrier.tunnels[number] = Tunnel(name, carrier, number, wanted, account, self._wheel)
+            request = self._allowed(session, account, request)
+            name = self._name(mux_session, account, request)
+            replaced = list(name.tunnels) if request.balance == "alone" else []
+            tunnel = mux_session.tunnels[number] = Tunnel(name, mux_session, number, request, account, self._wheel)
             account.tunnels += 1
             name.tunnels.append(tunnel)
             for each in replaced:
                 self.close(each, "another client of this user has taken the name")
-            name.door.changed()
-        door = tunnel.name.door
-        return TunnelGrant(tunnel.wanted.name, door.url, door.port, door.secret_for(tunnel))
+            name.ingress.changed()
+        ingress = tunnel.name.ingress
+        return TunnelGrant(tunnel.request.name, ingress.url, ingress.port, ingress.secret_for(tunnel))
 
     def subdomain(self, session: Session, host: str) -> str:
         """Return the part of ``host`` that precedes the tunnel domain.
@@ -138,137 +141,137 @@ class TunnelRegistry:
         subdomain = host.removesuffix(f".{self.accounts.config.domain}")
         return subdomain if subdomain != host and self.accounts.has_host(quota, host) is None else ""
 
-    def close(self, tunnel: Tunnel, why: str = "") -> None:
-        """Close a tunnel to new connections. If ``why`` is given, notify its client."""
-        name, session = tunnel.name, tunnel.carrier.session
-        del tunnel.carrier.tunnels[tunnel.number]
+    def close(self, tunnel: Tunnel, reason: str = "") -> None:
+        """Close a tunnel to new connections. If ``reason`` is given, notify its client."""
+        name, session = tunnel.name, tunnel.mux_session.session
+        del tunnel.mux_session.tunnels[tunnel.number]
         tunnel.account.tunnels -= 1
         name.tunnels.remove(tunnel)
         if name.tunnels:
-            name.door.changed()
+            name.ingress.changed()
         else:
-            del self.names[name.wanted.name]
-            name.door.close()
-        if why and session is not None and not session.ended:
-            body = msgspec.json.encode(TunnelClosedNotice(tunnel.number, why))
+            del self.names[name.request.name]
+            name.ingress.close()
+        if reason and session is not None and not session.ended:
+            body = msgspec.json.encode(TunnelClosedNotice(tunnel.number, reason))
             self._node.push_session(session, Message(kinds.PUSH, f"{PREFIX}.closed", body, kinds.JSON))
 
     def sweep(self, unix_s: float) -> None:
         """Enforce timeouts and recheck permissions. Call this every second."""
         self.accounts.tick(unix_s)
-        for carrier in list(self.carriers.values()):
-            session = carrier.session
+        for mux_session in list(self.mux_sessions.values()):
+            session = mux_session.session
             if session is not None and session.ended:
                 self.session_ended(session, "")
-            elif session is not None and session.identity is not carrier.identity:
-                self._check(carrier, session)
-            if carrier.session is None and not carrier.tunnels and not carrier.mux.streams:
-                carrier.close("its session has ended")
-            carrier.tick()
+            elif session is not None and session.identity is not mux_session.identity:
+                self._check(mux_session, session)
+            if mux_session.session is None and not mux_session.tunnels and not mux_session.mux.streams:
+                mux_session.close("its session has ended")
+            mux_session.tick()
 
     def session_ended(self, session: Session, text: str) -> None:
         """Disconnect the carrier of a session that has ended. This is a plugin hook.
 
         If the node is draining, the carrier's tunnels are closed instead, and its open streams are allowed to finish.
         """
-        carrier = self._of.pop(session, None)
-        if carrier is None:
+        mux_session = self._of.pop(session, None)
+        if mux_session is None:
             return
-        carrier.session = None
+        mux_session.session = None
         if self._stopping():
-            for tunnel in list(carrier.tunnels.values()):
+            for tunnel in list(mux_session.tunnels.values()):
                 self.close(tunnel)
         else:
-            carrier.cut()
+            mux_session.cut()
 
-    def _check_room(self, session: Session) -> None:
+    def _check_quota(self, session: Session) -> None:
         """Raise ``LimitExceeded`` if the node or the user has too many carriers."""
-        if len(self.carriers) >= self.accounts.config.clients_max:
-            text = f"the node has {len(self.carriers)} clients with tunnels, its limit (tunnels.clients_max)"
+        if len(self.mux_sessions) >= self.accounts.config.clients_max:
+            text = f"the node has {len(self.mux_sessions)} clients with tunnels, its limit (tunnels.clients_max)"
             raise errors.LimitExceeded(text, temporary=True)
         now = self._wheel.clock.seconds()
         account = self.accounts.of(session.identity, now)
-        alike = (each.identity for each in self.carriers.values() if each.identity.user == session.user)
-        if sum(self.accounts.of(each, now) is account for each in alike) >= account.quota.clients_max:
+        same_user = (each.identity for each in self.mux_sessions.values() if each.identity.user == session.user)
+        if sum(self.accounts.of(each, now) is account for each in same_user) >= account.quota.clients_max:
             text = f"at most {account.quota.clients_max} clients with tunnels (clients_max of the quota)"
             raise errors.LimitExceeded(text, temporary=True)
 
-    def _ended(self, carrier: ServerMuxSession) -> None:
-        del self.carriers[carrier.lease.ticket]
-        if carrier.session is not None:
-            del self._of[carrier.session]
-        for tunnel in list(carrier.tunnels.values()):
+    def _ended(self, mux_session: ServerMuxSession) -> None:
+        del self.mux_sessions[mux_session.lease.ticket]
+        if mux_session.session is not None:
+            del self._of[mux_session.session]
+        for tunnel in list(mux_session.tunnels.values()):
             self.close(tunnel)
 
-    def _check(self, carrier: ServerMuxSession, session: Session) -> None:
+    def _check(self, mux_session: ServerMuxSession, session: Session) -> None:
         """Close whatever the session is no longer allowed to use, because its user or permissions have changed."""
-        if session.user != carrier.identity.user:
-            carrier.close("the session now belongs to another user")
+        if session.user != mux_session.identity.user:
+            mux_session.close("the session now belongs to another user")
             return
-        carrier.identity = session.identity
-        for tunnel in list(carrier.tunnels.values()):
-            for name in filter(None, (tunnel.wanted.name, self.subdomain(session, tunnel.wanted.host))):
+        mux_session.identity = session.identity
+        for tunnel in list(mux_session.tunnels.values()):
+            for name in filter(None, (tunnel.request.name, self.subdomain(session, tunnel.request.host))):
                 if not session_may(session, "expose", "tunnel", name):
                     self.close(tunnel, f"no permission `expose` for {name} any more")
                     break
 
-    def _allowed(self, session: Session, account: Account, wanted: TunnelRequest) -> TunnelRequest:
+    def _allowed(self, session: Session, account: Account, request: TunnelRequest) -> TunnelRequest:
         """Authorize a request and return it with its name and host filled in. Raises ``Denied`` or ``BadBody``."""
         domain = self.accounts.config.domain
-        name = wanted.name or self._random_bytes(NAME_BYTES).hex()
+        name = request.name or self._random_bytes(NAME_BYTES).hex()
         authorize(session, "expose", "tunnel", name)
-        for network in (*wanted.allow, *wanted.deny):
+        for network in (*request.allow, *request.deny):
             try:
                 ipaddress.ip_network(network, strict=False)
             except ValueError:
                 raise errors.BadBody(f"expected a network such as 10.0.0.0/8, got {network!r}") from None
-        if wanted.port if wanted.kind == "http" else wanted.host or wanted.path:
+        if request.port if request.kind == "http" else request.host or request.path:
             raise errors.BadBody("a port is for tcp and udp, a host and a path are for http")
-        if wanted.kind != "http":
-            return msgspec.structs.replace(wanted, name=name)
-        host = wanted.host or f"{name}.{domain}"
+        if request.kind != "http":
+            return msgspec.structs.replace(request, name=name)
+        host = request.host or f"{name}.{domain}"
         subdomain = self.subdomain(session, host)
         below = bool(subdomain) and session_may(session, "expose", "tunnel", subdomain)
         if not (below or self.accounts.has_host(account.quota, host)):
             raise errors.Denied(f"the host {host} is not among this user's (hosts of its quota, permission `expose`)")
-        return msgspec.structs.replace(wanted, name=name, host=host, path=wanted.path.rstrip("/"))
+        return msgspec.structs.replace(request, name=name, host=host, path=request.path.rstrip("/"))
 
-    def _name(self, carrier: ServerMuxSession, account: Account, wanted: TunnelRequest) -> TunnelEndpoint:
+    def _name(self, mux_session: ServerMuxSession, account: Account, request: TunnelRequest) -> TunnelEndpoint:
         """Find or create the endpoint for a request. Raises ``RelayError``."""
-        name = self.names.get(wanted.name)
-        if name is not None and name.owner != carrier.owner:
-            raise errors.Conflict(f"the name {wanted.name} belongs to another user's tunnel; choose another")
-        others = (each for each in self.names.values() if each.owner != carrier.owner)
-        if wanted.host and any(each.wanted.host == wanted.host for each in others):
-            raise errors.Conflict(f"the host {wanted.host} belongs to another user's tunnel; choose another")
-        fits = name is not None and _terms(name.wanted) == _terms(wanted) and wanted.port in (0, name.door.port)
+        name = self.names.get(request.name)
+        if name is not None and name.owner != mux_session.owner:
+            raise errors.Conflict(f"the name {request.name} belongs to another user's tunnel; choose another")
+        others = (each for each in self.names.values() if each.owner != mux_session.owner)
+        if request.host and any(each.request.host == request.host for each in others):
+            raise errors.Conflict(f"the host {request.host} belongs to another user's tunnel; choose another")
+        fits = name is not None and _terms(name.request) == _terms(request) and request.port in (0, name.ingress.port)
         # Existing tunnels are replaced by an "alone" request, or by an incompatible one if all are disconnected.
         leaving = [] if name is None else name.tunnels
-        if wanted.balance != "alone" and (fits or any(each.carrier.attached for each in leaving)):
+        if request.balance != "alone" and (fits or any(each.mux_session.attached for each in leaving)):
             if not fits:
-                raise errors.Conflict(f"the tunnels of {wanted.name} differ in kind, address, balance or networks")
+                raise errors.Conflict(f"the tunnels of {request.name} differ in kind, address, balance or networks")
             leaving = []
         if account.tunnels - sum(each.account is account for each in leaving) >= account.quota.tunnels_max:
             raise errors.LimitExceeded(f"at most {account.quota.tunnels_max} tunnels (tunnels_max of the quota)")
         if name is not None and fits:
             return name
-        ports = [each for each in self.accounts.ports(account.quota) if wanted.port in (0, each)]
-        if wanted.kind != "http" and not ports:
-            raise errors.Denied(f"port {wanted.port} is not among this user's (ports of its quota)")
+        ports = [each for each in self.accounts.ports(account.quota) if request.port in (0, each)]
+        if request.kind != "http" and not ports:
+            raise errors.Denied(f"port {request.port} is not among this user's (ports of its quota)")
         if name is not None:
             # The new tunnel may need the same port, which is not free until the next reactor iteration.
             for each in list(name.tunnels):
                 self.close(each, "another client of this user has taken the name")
-            raise errors.Unavailable(f"the former tunnel {wanted.name} is being closed; try again", temporary=True)
+            raise errors.Unavailable(f"the former tunnel {request.name} is being closed; try again", temporary=True)
         # Start at a random port. The lowest free one may still get traffic meant for its previous user.
         start = int.from_bytes(self._random_bytes(4)) % (len(ports) or 1)
         ports = ports[start:] + ports[:start]
-        name = self.names[wanted.name] = TunnelEndpoint(
-            wanted, carrier.owner, lambda made: self._make_ingress(made, ports)
+        name = self.names[request.name] = TunnelEndpoint(
+            request, mux_session.owner, lambda endpoint: self._make_ingress(endpoint, ports)
         )
         return name
 
 
-def _terms(wanted: TunnelRequest) -> object:
+def _terms(request: TunnelRequest) -> object:
     """Return the settings on which all tunnels of an endpoint must agree."""
-    return wanted.kind, wanted.host, wanted.path, wanted.balance, wanted.allow, wanted.deny
+    return request.kind, request.host, request.path, request.balance, request.allow, request.deny

@@ -76,9 +76,9 @@ class BridgeService(NodeService):
         for number, bridge in enumerate(config.bridges):
             kind = KINDS[bridge.kind]
             for source in bridge.sources:
-                take = RecordImporter(source, number, kind, core.hub, core.access, core.router.queues).take
+                take = RecordImporter(source, number, kind, core.hub, core.access, core.router.queues).deliver
                 site = attrs.evolve(self._site(bridge, source), former=former.get(source.name, ()))
-                if kind.exclusive and site.several:
+                if kind.exclusive and site.multi_node:
                     self._sources.append(ExclusiveSource(source, site, module_of(bridge.kind), take, core.hub))
                 else:
                     self._sources.append(Source(source, site, module_of(bridge.kind), take))
@@ -94,11 +94,11 @@ class BridgeService(NodeService):
         bell, counts = Wakeup(node.reactor), DeliveryCounts()
         feed: Feed
         if config.queue:
-            feed = QueueFeed(config, core.router.queues, outgoing, bridge.timeout_s, counts, bell.ring)
+            feed = QueueFeed(config, core.router.queues, outgoing, bridge.timeout_s, counts, bell.set)
         else:
             outbox = DurableOutbox(
                 config, node[StorageService].queues, core.hub.wheel, now_ms=_now_ms, random=random.random,
-                later=partial(node.reactor.callLater, 0), counts=counts, changed=bell.ring, prefix=SINKS,
+                later=partial(node.reactor.callLater, 0), counts=counts, changed=bell.set, prefix=SINKS,
                 client_percent=config.client_percent,
             )  # fmt: skip
             feed = self._outboxes[config.name] = OutboxFeed(outbox)
@@ -115,7 +115,7 @@ class BridgeService(NodeService):
             self._take(sink, record, client_of(occurrence.user, occurrence.session))
 
     def _take(self, sink: str, record: BrokerRecord, client: str) -> None:
-        self._outboxes[sink].take(record, _now_ms(), client)
+        self._outboxes[sink].add(record, _now_ms(), client)
 
     def _hand_over(self, sink: str, record: BrokerRecord, client: str) -> None:
         self._work().notify(0, "bridged", (sink, record, client))

@@ -13,8 +13,8 @@ from functools import partial
 from typing import Final
 
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
-from relay.bridges.redis.history import told
-from relay.bridges.redis.history_subscriber import Place, RedisHistorySubscriber
+from relay.bridges.redis.history import decode_broadcast
+from relay.bridges.redis.history_subscriber import ChannelKey, RedisHistorySubscriber
 from relay.bridges.redis.shard_subscriber import ShardSubscriber
 from relay.bridges.redis.transport import RedisTransport, cluster_prefix
 from relay.bridges.redis.users import RedisUserDirectory
@@ -86,14 +86,14 @@ class RedisService(LeaderlessStatus, NodeService):
         )  # fmt: skip
 
         def heard(content: bytes) -> None:
-            for each in told(content):
-                place.heard(*each)
+            for each in decode_broadcast(content):
+                place.publication_received(*each)
 
         def hears(so: bool) -> None:
             if client.cluster is None:
-                place.hears(so)
+                place.set_subscribed(so)
 
-        self._shards = ShardSubscriber(client, history.partition_channels, heard, place.hears, node.reactor)
+        self._shards = ShardSubscriber(client, history.partition_channels, heard, place.set_subscribed, node.reactor)
         connect = partial(client.connect, cluster_prefix(stores.names))
         options = options_for(config.messages, TOLD_S, node.config.limits.frame_bytes_max)
         # The number is unique to this run of the process, so a copied data directory causes no conflict.
@@ -103,7 +103,7 @@ class RedisService(LeaderlessStatus, NodeService):
             config.nodes_max, {history.broadcast_channel.encode(): heard}, hears,
         )  # fmt: skip
 
-    def _followed(self, known: Iterable[Place]) -> Iterator[Place]:
+    def _followed(self, known: Iterable[ChannelKey]) -> Iterator[ChannelKey]:
         """Yield the realm and name of each channel that has a Redis history and local subscribers."""
         hub = self._core.hub
         for name, realm in hub.realms.items():

@@ -77,7 +77,7 @@ class WebhookService(NodeService):
             )  # fmt: skip
             if self.running:
                 self.webhooks.startService()
-        takers = [*self._others, *([self.webhooks.take] if self.webhooks else ())]
+        takers = [*self._others, *([self.webhooks.enqueue] if self.webhooks else ())]
         hub = core.hub
         hub.on_lifecycle_event = partial(_tell, takers) if len(takers) > 1 else next(iter(takers), None)
 
@@ -98,11 +98,11 @@ def _tell(takers: list[Callable[[LifecycleEvent], None]], occurrence: LifecycleE
 
 
 def _shown(webhook: WebhookSender) -> WebhookShown:
-    config, counts, rests_s = webhook.config, webhook.counts, webhook.rests_s
+    config, counts, rests_s = webhook.config, webhook.counts, webhook.pause_remaining_s
     return WebhookShown(
         webhook=config.name, url=without_secrets(config.url), realm=config.realm, events=config.events,
         channels=config.channels, state="down" if rests_s else "up", waiting=counts.waiting,
         delivered=counts.delivered, failures=counts.failed, dropped=sum(counts.dropped.values()),
-        error=webhook.error, error_at_ms=int(webhook.error_at * 1000), taken_at_ms=int(webhook.taken_at * 1000),
+        error=webhook.error, error_at_ms=int(webhook.error_at * 1000), taken_at_ms=int(webhook.delivered_at * 1000),
         next_at_ms=int((time.time() + rests_s) * 1000) if rests_s else 0,
     )  # fmt: skip

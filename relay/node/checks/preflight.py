@@ -19,7 +19,7 @@ from relay.config import Config, Listener
 from relay.config.addresses import PORT_MAX
 from relay.errors import ConfigError
 from relay.node.endpoints import endpoint
-from relay.protocols.listener import endpoint_words, why_not
+from relay.protocols.listener import describe_bind_error, endpoint_words
 
 TRIES_MAX: Final = 100
 """How many ports to try when looking for a free one to suggest."""
@@ -87,7 +87,7 @@ def ports(config: Config) -> Iterator[str]:
         if error is None:
             continue
         if error.errno != errno.EADDRINUSE:
-            others.append(f"cannot listen on {listener.address}: {why_not(error)}")
+            others.append(f"cannot listen on {listener.address}: {describe_bind_error(error)}")
             continue
         taken.append(port)
         for other in range(int(port) + 1, min(int(port) + TRIES_MAX, PORT_MAX)):

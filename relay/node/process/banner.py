@@ -11,7 +11,7 @@ from typing import Final
 from relay.admin.site import CONSOLE_PAGES, DEMO, pages_of
 from relay.config import Config, Listener
 from relay.core.auth.chain import asks_anonymous
-from relay.dialects.registry import ADMIN, CARRIERS, RELAY
+from relay.dialects.registry import ADMIN, RELAY, TRANSPORTS
 from relay.node.endpoints import endpoint
 
 PLACES_MAX: Final = 12
@@ -39,7 +39,7 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
         if RELAY in listener.protocols:
             lines.append(f"  clients      {_scheme(listener, kind)}{place}")
         for name in listener.protocols:
-            if name not in (*CARRIERS, ADMIN, RELAY):
+            if name not in (*TRANSPORTS, ADMIN, RELAY):
                 others.setdefault(name, f"{name} {_scheme(listener, kind)}{place}")
     if others:
         lines.append(f"  protocols    {', '.join(others.values())}")

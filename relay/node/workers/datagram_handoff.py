@@ -49,6 +49,6 @@ def equip(listener_context: ListenerContext, node: NodeServices) -> None:
     if listener_context.listener.transport != "stream":
         listener_context.workers = DatagramHandoff(listener_context.name, node)
     elif place.number:
-        passed = listener_context.passage = HttpHandoff(listener_context, node.reactor, place.folder)
+        passed = listener_context.handoff = HttpHandoff(listener_context, node.reactor, place.folder)
         listener_context.pages = listener_context.pages and passed
         listener_context.calls = listener_context.calls and passed

@@ -82,12 +82,12 @@ class HttpHandoff:
     def stop(self) -> None:
         """Do nothing, because worker 0 closes the connections."""
 
-    def take(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
-        """Hand off a gRPC connection. This has the same signature as ``relay.protocols.grpc.GrpcServer.take``."""
+    def serve_connection(self, arrival: PendingConnection, transport: Any, data: bytes) -> None:
+        """Hand off a gRPC connection. This implements ``relay.protocols.listener_context.GrpcAcceptor``."""
         arrival.arrived()
         pass_on(transport, self.serve(arrival), data)
 
-    def wants(self, protocol: str, data: bytes) -> bool | None:
+    def should_hand_off(self, protocol: str, data: bytes) -> bool | None:
         """Return whether an MQTT connection must be handed to worker 0, judging by its first bytes, ``data``.
 
         Return None if more bytes are needed to decide. Plain HTTP requests are handed off later, by ``RequestHead``.

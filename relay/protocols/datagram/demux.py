@@ -34,7 +34,7 @@ class DemuxedPort(Protocol):
     def receive(self, batch: Batch) -> None:
         """Handle a batch of datagrams."""
 
-    def claims(self, datagram: bytes, place: Address) -> bool:
+    def claims(self, datagram: bytes, address: Address) -> bool:
         """Return whether a non-empty datagram almost certainly belongs to this port."""
 
 
@@ -54,10 +54,10 @@ class DatagramDemux:
             members[0].receive(batch)
             return
         batches: dict[DemuxedPort, Batch] = {}
-        for datagram, place in batch:
+        for datagram, address in batch:
             if datagram:
-                port = next((each for each in members if each.claims(datagram, place)), None) or self._rest(datagram)
-                batches.setdefault(port, []).append((datagram, place))
+                port = next((each for each in members if each.claims(datagram, address)), None) or self._rest(datagram)
+                batches.setdefault(port, []).append((datagram, address))
         for port, own in batches.items():
             port.receive(own)
 
@@ -71,37 +71,37 @@ class DatagramDemuxRegistry:
     """Tracks the demultiplexer of each UDP address on which the node listens."""
 
     def __init__(self) -> None:
-        self._doors: dict[Address, DatagramDemux] = {}
+        self._demuxes: dict[Address, DatagramDemux] = {}
 
     def join(
-        self, port: DemuxedPort, transport: str, address: str, reuse_port: bool, given: socket.socket | None
+        self, port: DemuxedPort, transport: str, address: str, reuse_port: bool, inherited: socket.socket | None
     ) -> tuple[socket.socket, DatagramDemux]:
         """Add ``port`` to the demultiplexer for ``address``. Return the port's socket and the demultiplexer.
 
-        If ``given`` is a socket, the port uses it. Otherwise, if another transport already listens on ``address``, its
-        socket is duplicated. Failing that, a new socket is bound. Binding may raise ``ConfigError`` or ``OSError``.
+        If ``inherited`` is a socket, the port uses it. Otherwise, if another transport already listens on ``address``,
+        its socket is duplicated. Failing that, a new socket is bound. Binding may raise ``ConfigError`` or ``OSError``.
         """
-        demux = self._doors.get(datagram_address(address))
-        if given is None and demux is not None and transport not in demux.members:
-            made = next(iter(demux.members.values()))[1].dup()
+        demux = self._demuxes.get(datagram_address(address))
+        if inherited is None and demux is not None and transport not in demux.members:
+            sock = next(iter(demux.members.values()))[1].dup()
         else:
-            made, demux = given or bound_socket(address, reuse_port), DatagramDemux()
-            self._doors[datagram_address(address)[0], made.getsockname()[1]] = demux
-        members = {**demux.members, transport: (port, made)}
+            sock, demux = inherited or bound_socket(address, reuse_port), DatagramDemux()
+            self._demuxes[datagram_address(address)[0], sock.getsockname()[1]] = demux
+        members = {**demux.members, transport: (port, sock)}
         demux.members.clear()
         demux.members.update({name: members[name] for name in ORDER if name in members})
-        return made, demux
+        return sock, demux
 
-    def leave(self, port: DemuxedPort, door: DatagramDemux) -> None:
+    def leave(self, port: DemuxedPort, demux: DatagramDemux) -> None:
         """Remove a port that is about to close its socket."""
-        for name in [name for name, (each, _) in door.members.items() if each is port]:
-            del door.members[name]
-        self._doors = {place: each for place, each in self._doors.items() if each.members}
+        for name in [name for name, (each, _) in demux.members.items() if each is port]:
+            del demux.members[name]
+        self._demuxes = {address: each for address, each in self._demuxes.items() if each.members}
 
     def ports(self, transport: str) -> list[DemuxedPort]:
         """Return all ports of one transport."""
-        return [demux.members[transport][0] for demux in self._doors.values() if transport in demux.members]
+        return [demux.members[transport][0] for demux in self._demuxes.values() if transport in demux.members]
 
     def numbers(self) -> set[int]:
         """Return the UDP port numbers in use."""
-        return {place[1] for place in self._doors}
+        return {address[1] for address in self._demuxes}

@@ -75,30 +75,30 @@ def bound_socket(address: str, reuse_port: bool = False) -> socket.socket:
     """Return a bound, non-blocking UDP socket. Raise ``ConfigError`` for a bad address, or ``OSError`` from bind."""
     host, port = datagram_address(address)
     try:
-        family, _, _, _, place = socket.getaddrinfo(
+        family, _, _, _, peer_address = socket.getaddrinfo(
             host, port, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST | socket.AI_PASSIVE
         )[0]
     except OSError:
         if host != "localhost":
             raise ConfigError(f"{address}: expected an IP address, got {host!r}") from None
-        family, place = socket.AF_INET, ("127.0.0.1", port)
-    made = socket.socket(family, socket.SOCK_DGRAM)
+        family, peer_address = socket.AF_INET, ("127.0.0.1", port)
+    sock = socket.socket(family, socket.SOCK_DGRAM)
     try:
         if reuse_port:
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        made.setblocking(False)
-        made.bind(place)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        sock.setblocking(False)
+        sock.bind(peer_address)
     except BaseException:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
-def address_of(place: Address) -> IPv4Address | IPv6Address:
+def address_of(address: Address) -> IPv4Address | IPv6Address:
     """Convert a socket address to a Twisted address."""
-    if len(place) == 2:
-        return IPv4Address("UDP", place[0], place[1])
-    return IPv6Address("UDP", *place)
+    if len(address) == 2:
+        return IPv4Address("UDP", address[0], address[1])
+    return IPv6Address("UDP", *address)
 
 
 class DatagramSender:
@@ -106,50 +106,50 @@ class DatagramSender:
 
     __slots__ = ("_segmented", "_socket", "dropped")
 
-    def __init__(self, made: socket.socket) -> None:
+    def __init__(self, sock: socket.socket) -> None:
         self.dropped = 0
-        self._socket = made
-        self._segmented = _can(made, _UDP_SEGMENT, 0)
+        self._socket = sock
+        self._segmented = _can(sock, _UDP_SEGMENT, 0)
 
-    def send(self, datagrams: Sequence[bytes], place: Address) -> None:
+    def send(self, datagrams: Sequence[bytes], address: Address) -> None:
         """Send datagrams to one address. Consecutive datagrams of the same size share one system call."""
         count = len(datagrams)
         if count == 1:
-            self._send_one(datagrams[0], place)
+            self._send_one(datagrams[0], address)
             return
         at = 0
         while at < count:
             size = len(datagrams[at])
             end = at + 1
             if self._segmented and count - at > 1 and size:
-                most = min(count, at + SEGMENTS_MAX, at + SEGMENTED_BYTES_MAX // size)
-                while end < most and len(datagrams[end]) == size:
+                limit = min(count, at + SEGMENTS_MAX, at + SEGMENTED_BYTES_MAX // size)
+                while end < limit and len(datagrams[end]) == size:
                     end += 1
                 # The last datagram of a run may be shorter.
-                if end < most and 0 < len(datagrams[end]) < size:
+                if end < limit and 0 < len(datagrams[end]) < size:
                     end += 1
             if end - at == 1:
-                self._send_one(datagrams[at], place)
+                self._send_one(datagrams[at], address)
             else:
-                self._send_run(datagrams[at:end], size, place)
+                self._send_run(datagrams[at:end], size, address)
             at = end
 
-    def _send_one(self, datagram: bytes, place: Address) -> None:
+    def _send_one(self, datagram: bytes, address: Address) -> None:
         try:
-            self._socket.sendto(datagram, place)
+            self._socket.sendto(datagram, address)
         except OSError:
             # The buffer is full, or the kernel is reporting an error for an earlier datagram.
             self.dropped += 1
 
-    def _send_run(self, run: Sequence[bytes], size: int, place: Address) -> None:
+    def _send_run(self, run: Sequence[bytes], size: int, address: Address) -> None:
         try:
-            self._socket.sendmsg(run, [(socket.IPPROTO_UDP, _UDP_SEGMENT, _SIZE.pack(size))], 0, place)
+            self._socket.sendmsg(run, [(socket.IPPROTO_UDP, _UDP_SEGMENT, _SIZE.pack(size))], 0, address)
         except BlockingIOError:
             self.dropped += len(run)
         except OSError:
             # Segmentation is unavailable: the path MTU is too small, or the interface lacks checksum offload.
             for datagram in run:
-                self._send_one(datagram, place)
+                self._send_one(datagram, address)
 
 
 @implementer(IReadDescriptor)
@@ -159,22 +159,22 @@ class DatagramSocket(DatagramSender):
     Whenever it is readable, ``receive`` is called with a batch of datagrams.
     """
 
-    def __init__(self, made: socket.socket, reactor: IReactorFDSet, receive: Callable[[Batch], None]) -> None:
-        super().__init__(made)
+    def __init__(self, sock: socket.socket, reactor: IReactorFDSet, receive: Callable[[Batch], None]) -> None:
+        super().__init__(sock)
         self._reactor = reactor
         self._receive = receive
         self._buffer = bytearray(DATAGRAM_BYTES_MAX)
         self._view = memoryview(self._buffer)
         for forced, plain in ((_SO_RCVBUFFORCE, socket.SO_RCVBUF), (_SO_SNDBUFFORCE, socket.SO_SNDBUF)):
             try:
-                made.setsockopt(socket.SOL_SOCKET, forced, BUFFER_BYTES)
+                sock.setsockopt(socket.SOL_SOCKET, forced, BUFFER_BYTES)
             except OSError:
                 with suppress(OSError):
-                    made.setsockopt(socket.SOL_SOCKET, plain, BUFFER_BYTES)
-        _can(made, _UDP_GRO, 1)
+                    sock.setsockopt(socket.SOL_SOCKET, plain, BUFFER_BYTES)
+        _can(sock, _UDP_GRO, 1)
 
     @property
-    def place(self) -> Address:
+    def local_address(self) -> Address:
         """The local address."""
         found: Address = self._socket.getsockname()
         return found
@@ -202,17 +202,17 @@ class DatagramSocket(DatagramSender):
         while reads and left > 0:
             reads -= 1
             try:
-                size, ancillary, _, place = receive(buffer, _ANCILLARY_BYTES)
+                size, ancillary, _, address = receive(buffer, _ANCILLARY_BYTES)
             except BlockingIOError:
                 break
             except OSError:
                 continue  # an ICMP error for a datagram sent earlier
             left -= size
             if not ancillary:
-                batch.append((bytes(view[:size]), place))
+                batch.append((bytes(view[:size]), address))
                 continue
             step = int.from_bytes(ancillary[0][2], sys.byteorder) or size
-            batch += [(bytes(view[start : min(start + step, size)]), place) for start in range(0, size, step)]
+            batch += [(bytes(view[start : min(start + step, size)]), address) for start in range(0, size, step)]
         if batch:
             try:
                 self._receive(batch)
@@ -227,9 +227,9 @@ class DatagramSocket(DatagramSender):
         return "udp"
 
 
-def _can(made: socket.socket, option: int, value: int) -> bool:
+def _can(sock: socket.socket, option: int, value: int) -> bool:
     try:
-        made.setsockopt(socket.IPPROTO_UDP, option, value)
+        sock.setsockopt(socket.IPPROTO_UDP, option, value)
     except OSError:
         return False
     return True

@@ -36,7 +36,7 @@ D = TypeVar("D", bound=HasDeadline)
 class DeadlineHeap(Generic[D]):
     """Calls ``expire(entry)`` at most ``grain`` seconds after each deadline. ``now`` returns the time in seconds."""
 
-    __slots__ = ("_call", "_call_at", "_clock", "_expire", "_grain", "_now", "_standing", "_times")
+    __slots__ = ("_buckets", "_call", "_call_at", "_clock", "_expire", "_grain", "_now", "_times")
 
     def __init__(
         self, clock: IReactorTime, now: Callable[[], float], expire: Callable[[D], None], grain: float = 0.0
@@ -46,12 +46,12 @@ class DeadlineHeap(Generic[D]):
         self._expire = expire
         self._grain = grain
         self._times: list[float] = []
-        self._standing: dict[float, list[D]] = {}
+        self._buckets: dict[float, list[D]] = {}
         self._call: IDelayedCall | None = None
         self._call_at = 0.0
 
     def __len__(self) -> int:
-        return sum(map(len, self._standing.values()))
+        return sum(map(len, self._buckets.values()))
 
     def add(self, entry: D, at: float) -> None:
         """Set the entry's deadline to ``at``, unless it already has an earlier one."""
@@ -61,11 +61,11 @@ class DeadlineHeap(Generic[D]):
         if entry.due and entry.due <= at:
             return
         entry.due = at
-        standing = self._standing.get(at)
-        if standing is not None:
-            standing.append(entry)
+        bucket = self._buckets.get(at)
+        if bucket is not None:
+            bucket.append(entry)
             return
-        self._standing[at] = [entry]
+        self._buckets[at] = [entry]
         heapq.heappush(self._times, at)
         if self._call is None or at < self._call_at:
             self._set()
@@ -73,7 +73,7 @@ class DeadlineHeap(Generic[D]):
     def stop(self) -> None:
         """Cancel all deadlines."""
         self._times.clear()
-        self._standing.clear()
+        self._buckets.clear()
         if self._call is not None and self._call.active():
             self._call.cancel()
         self._call = None
@@ -91,7 +91,7 @@ class DeadlineHeap(Generic[D]):
         passed = []
         while times and times[0] <= now:
             at = heapq.heappop(times)
-            for entry in self._standing.pop(at):
+            for entry in self._buckets.pop(at):
                 if entry.due == at:
                     entry.due = 0.0
                     passed.append(entry)

@@ -33,7 +33,7 @@ EVENTS: Final = "events"
 LINES: Final = "lines"
 POLL: Final = "poll"
 NDJSON: Final = b"application/x-ndjson"
-HELD_BYTES_MAX: Final = 1_048_576
+BUFFERED_BYTES_MAX: Final = 1_048_576
 """The limit on the events that are buffered until all subscriptions have been confirmed.
 
 If it is exceeded, the response starts without waiting for the remaining confirmations.
@@ -79,7 +79,7 @@ class EventPayload(msgspec.Struct, omit_defaults=True):
     traceparent: str = ""
 
 
-def said(message: Message) -> bytes:
+def json_line_of(message: Message) -> bytes:
     """Encode a publication or a direct message (push) as one line of JSON."""
     get, sender = message.get, message.sender
     found = EventPayload(
@@ -108,22 +108,22 @@ def said(message: Message) -> bytes:
 
 
 class EncodedEvent(SharedEncoding):
-    """A message encoded once for all ``/events`` clients. ``place`` is its position in the channel's history."""
+    """A message encoded once for all ``/events`` clients. ``event_id`` is its position in the channel's history."""
 
     def __init__(self, message: Message) -> None:
         super().__init__(message)
-        self.place = ""
+        self.event_id = ""
         self.data = b""
         if message.kind in (kinds.EVENT, kinds.PUSH):
             offset = message.get(kinds.OFFSET)
             if offset:
-                self.place = f"{offset}-{message.get(kinds.EPOCH, '')}"
+                self.event_id = f"{offset}-{message.get(kinds.EPOCH, '')}"
             elif message.kind == kinds.EVENT:
                 self.name = message.name
-            self.data = said(message)
+            self.data = json_line_of(message)
 
     def frame(self, number: int) -> bytes:
-        return FORMS[number].event(self.data)
+        return FORMATS[number].event(self.data)
 
 
 class SseFormat:
@@ -131,27 +131,27 @@ class SseFormat:
 
     number = 0
     content_type = b"text/event-stream"
-    beat = BEAT
+    heartbeat = BEAT
 
     def event(self, data: bytes) -> bytes:
         """Encode an event."""
         return encode(ServerSentEvent(data.decode()))
 
-    def placed(self, place: str, event: bytes) -> bytes:
-        """Add the ID ``place`` to an encoded event."""
-        return b"id: %b\n%b" % (place.encode(), event)
+    def with_id(self, event_id: str, event: bytes) -> bytes:
+        """Add the ID ``event_id`` to an encoded event."""
+        return b"id: %b\n%b" % (event_id.encode(), event)
 
-    def notice(self, name: str, about: dict[str, object], back_ms: int = 0) -> bytes:
+    def notice(self, name: str, details: dict[str, object], back_ms: int = 0) -> bytes:
         """Encode a named event about the stream itself. ``back_ms`` is the client's reconnect delay."""
-        return encode(ServerSentEvent(msgspec.json.encode(about).decode(), name=name, retry_ms=back_ms or None))
+        return encode(ServerSentEvent(msgspec.json.encode(details).decode(), name=name, retry_ms=back_ms or None))
 
-    def begin(self, place: str) -> bytes:
-        """Return an event whose ID is the starting position ``place``, or an SSE comment if ``place`` is empty.
+    def begin(self, event_id: str) -> bytes:
+        """Return an event whose ID is the starting position ``event_id``, or an SSE comment if ``event_id`` is empty.
 
         The event includes a data field, because clients such as event-source-polyfill ignore the ID of an event that
         has no data.
         """
-        return self.placed(place, self.notice("position", {"id": place})) if place else BEAT
+        return self.with_id(event_id, self.notice("position", {"id": event_id})) if event_id else BEAT
 
 
 class JsonLinesFormat:
@@ -159,26 +159,26 @@ class JsonLinesFormat:
 
     number = 1
     content_type = NDJSON
-    beat = b"\n"
+    heartbeat = b"\n"
 
     def event(self, data: bytes) -> bytes:
         """Encode an event as a line."""
         return data + b"\n"
 
-    def placed(self, place: str, event: bytes) -> bytes:
-        """Add the ID ``place`` to an encoded event."""
-        return b'{"id":"%b",%b' % (place.encode(), event[1:])
+    def with_id(self, event_id: str, event: bytes) -> bytes:
+        """Add the ID ``event_id`` to an encoded event."""
+        return b'{"id":"%b",%b' % (event_id.encode(), event[1:])
 
-    def notice(self, name: str, about: dict[str, object], back_ms: int = 0) -> bytes:
+    def notice(self, name: str, details: dict[str, object], back_ms: int = 0) -> bytes:
         """Encode a line about the stream itself."""
-        return msgspec.json.encode({"event": name, **about}) + b"\n"
+        return msgspec.json.encode({"event": name, **details}) + b"\n"
 
-    def begin(self, place: str) -> bytes:
-        """Return a line that reports the starting position ``place``, or an empty line if ``place`` is empty."""
-        return self.notice("position", {"id": place}) if place else self.beat
+    def begin(self, event_id: str) -> bytes:
+        """Return a line that reports the starting position ``event_id``, or an empty line if ``event_id`` is empty."""
+        return self.notice("position", {"id": event_id}) if event_id else self.heartbeat
 
 
-FORMS: Final = (SseFormat(), JsonLinesFormat())
+FORMATS: Final = (SseFormat(), JsonLinesFormat())
 
 
 class EventStreamProtocol(HttpStreamProtocol):
@@ -217,18 +217,18 @@ class EventStreamProtocol(HttpStreamProtocol):
         self.identity = identity
         self._start = start
         self.refusal = refusal
-        self._form = FORMS[request.format != EVENTS]
-        self.beat = self._form.beat if request.format != POLL else b""
-        self._places = {
+        self._format = FORMATS[request.format != EVENTS]
+        self.heartbeat = self._format.heartbeat if request.format != POLL else b""
+        self._positions = {
             name: "" if since is None else f"{since.offset}-{since.epoch}"
             for name, since in zip(request.channels, request.since, strict=True)
         }
         self._unanswered = set(request.channels)
         self._ponged = False
         self._gaps: list[str] = []
-        self._held: list[EncodedEvent] | None = []
-        self._held_bytes = 0
-        self._answered_places = dict(self._places)
+        self._buffered: list[EncodedEvent] | None = []
+        self._buffered_bytes = 0
+        self._start_positions = dict(self._positions)
         """The positions that take effect when the response starts."""
         patterns = [each for each in request.channels if names.is_pattern(each)]
         self._overlapped = {name for name in request.channels if any(names.matches(each, name) for each in patterns)}
@@ -251,21 +251,21 @@ class EventStreamProtocol(HttpStreamProtocol):
         yield Message(kinds.PING, seq=1)
 
     @property
-    def place(self) -> str:
+    def event_id(self) -> str:
         """The client's position in each channel as an event ID, or "" if no channel has a history."""
-        return ",".join(self._places.values()).rstrip(",")
+        return ",".join(self._positions.values()).rstrip(",")
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         assert isinstance(shared, EncodedEvent)
         message = shared.message
         kind = message.kind
         if shared.data:
-            if self._held is not None:
-                self._held.append(shared)
-                self._held_bytes += len(shared.data)
+            if self._buffered is not None:
+                self._buffered.append(shared)
+                self._buffered_bytes += len(shared.data)
                 self._begin()
             elif self._tracks(shared):
-                self.line.write(self._placed(shared))  # never dropped for a slow client
+                self.line.write(self._advance_position(shared))  # never dropped for a slow client
             else:
                 self.line.write(self._framed(shared), b"", key, flags)
         elif kind == kinds.PONG:
@@ -286,7 +286,7 @@ class EventStreamProtocol(HttpStreamProtocol):
 
     def last(self, reason: int, text: str) -> bytes:
         """Return an HTTP error response if the stream never started."""
-        if self._held is None or not self._start:
+        if self._buffered is None or not self._start:
             return b""
         error = self.refused or self.error or errors.Unavailable(text)
         response = self.refusal(error)
@@ -296,7 +296,7 @@ class EventStreamProtocol(HttpStreamProtocol):
         ) + response.body  # fmt: skip
 
     def _framed(self, shared: EncodedEvent) -> bytes:
-        number = self._form.number
+        number = self._format.number
         frame = shared.frames.get(number)
         if frame is None:
             frame = shared.frames[number] = shared.frame(number)
@@ -304,16 +304,16 @@ class EventStreamProtocol(HttpStreamProtocol):
 
     def _tracks(self, shared: EncodedEvent) -> bool:
         """Return whether the event ID has a position for this message's channel."""
-        return bool(shared.place) and shared.message.name in self._places
+        return bool(shared.event_id) and shared.message.name in self._positions
 
-    def _placed(self, shared: EncodedEvent) -> bytes:
+    def _advance_position(self, shared: EncodedEvent) -> bytes:
         """Advance the client's position past an event from a channel's history, and return the event with its ID."""
         message, event = shared.message, self._framed(shared)
         name = message.name
         if name in self._unanswered:
             return event
         gap = b""
-        text, _, epoch = self._places[name].partition("-")
+        text, _, epoch = self._positions[name].partition("-")
         offset, new = int(text or 0), message.get(kinds.OFFSET)
         if message.flags & kinds.RETAINED:
             advances = False  # A retained message repeats an earlier publication.
@@ -321,23 +321,23 @@ class EventStreamProtocol(HttpStreamProtocol):
             # An empty channel has a provisional epoch, and gets its real one with its first publication.
             advances = new == offset + 1 or (new > offset and name not in self._overlapped)
         else:
-            advances, gap = True, self._form.notice("gap", {"channel": name})
+            advances, gap = True, self._format.notice("gap", {"channel": name})
         if advances:
-            self._places[name] = shared.place
-        return gap + (event if self._unanswered else self._form.placed(self.place, event))
+            self._positions[name] = shared.event_id
+        return gap + (event if self._unanswered else self._format.with_id(self.event_id, event))
 
-    def _notice(self, name: str, back_ms: int = 0, **about: object) -> None:
-        self.line.write(self._form.notice(name, about, back_ms))
+    def _notice(self, name: str, back_ms: int = 0, **details: object) -> None:
+        self.line.write(self._format.notice(name, details, back_ms))
 
     def _joined(self, message: Message) -> None:
         """Record the position in a subscribe reply. Report a gap if the missed events could not be recovered."""
         at = message.seq - 1
         name = self._request.channels[at]
         reply = read(message, Subscribed)
-        places = self._places if self._held is None else self._answered_places
-        places[name] = "" if reply.offset is None else f"{reply.offset}-{reply.epoch}"
+        positions = self._positions if self._buffered is None else self._start_positions
+        positions[name] = "" if reply.offset is None else f"{reply.offset}-{reply.epoch}"
         if reply.recovered is False and self._request.since[at] is not None:
-            if self._held is None:
+            if self._buffered is None:
                 self._notice("gap", channel=name)
             else:
                 self._gaps.append(name)
@@ -346,41 +346,41 @@ class EventStreamProtocol(HttpStreamProtocol):
     def _answered(self, name: str) -> None:
         """Record that a subscription was accepted or rejected. After the last one, send the client its position."""
         self._unanswered.discard(name)
-        if self._held is not None:
+        if self._buffered is not None:
             self._begin()
         elif not self._unanswered and self._start:
-            self.line.write(self._form.begin(self.place))
+            self.line.write(self._format.begin(self.event_id))
 
     def _begin(self) -> None:
         """Start the response once all subscriptions have been accepted. Close the connection if one was rejected."""
-        if self._held is None or not self._ponged:
+        if self._buffered is None or not self._ponged:
             return
         if self.error is not None:
             self._ponged = False  # Close only once.
             self.line.leave()
             return
-        if self._unanswered and self._held_bytes <= HELD_BYTES_MAX:
+        if self._unanswered and self._buffered_bytes <= BUFFERED_BYTES_MAX:
             return
-        held, self._held, self._places = self._held, None, self._answered_places
-        parts = [self._start, *(self._form.notice("gap", {"channel": name}) for name in self._gaps)]
+        buffered, self._buffered, self._positions = self._buffered, None, self._start_positions
+        parts = [self._start, *(self._format.notice("gap", {"channel": name}) for name in self._gaps)]
         if self._start:
-            parts.append(self._form.begin("" if self._unanswered else self.place))
-        parts += [self._placed(each) if self._tracks(each) else self._framed(each) for each in held]
+            parts.append(self._format.begin("" if self._unanswered else self.event_id))
+        parts += [self._advance_position(each) if self._tracks(each) else self._framed(each) for each in buffered]
         if any(parts):
             self.line.write(b"".join(parts))
         for name in self._request.channels:
             if not names.is_pattern(name):
-                self.ready[name] = self._form.number  # events with a history position still go through ``send``
+                self.ready[name] = self._format.number  # events with a history position still go through ``send``
 
     def _refused(self, name: str, error: errors.RelayError) -> None:
         """Handle a subscription that was rejected or has been ended by the server."""
         self.ready.pop(name, None)
-        if self._held is not None:
+        if self._buffered is not None:
             self.error = self.error or error
         else:
             self._notice("unsubscribed", channel=name, code=errors.number_of(error), text=str(error))
 
     def _end(self, goodbye: Goodbye) -> None:
-        if self._held is None:
+        if self._buffered is None:
             back_ms = goodbye.reconnect_after_ms
             self._notice("end", back_ms, reason=goodbye.name, reconnect=goodbye.reconnect, text=goodbye.text)

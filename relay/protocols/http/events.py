@@ -31,7 +31,7 @@ from relay.http.query import known_parameters
 from relay.http.site import Route
 from relay.protocols.http.event_stream import (
     EVENTS,
-    FORMS,
+    FORMATS,
     LINES,
     NDJSON,
     POLL,
@@ -97,9 +97,9 @@ class EventsEndpoint:
             request, listener_context.listener.http.event_channels_max, listener_context.listener.http.poll_s_max
         )
         found = self._identify(request)
-        who = found if isinstance(found, Identity | str) else await found
-        token, identity = (who, None) if isinstance(who, str) else ("", who)
-        content_type = FORMS[options.format != EVENTS].content_type
+        credential = found if isinstance(found, Identity | str) else await found
+        token, identity = (credential, None) if isinstance(credential, str) else ("", credential)
+        content_type = FORMATS[options.format != EVENTS].content_type
         if request.method == "HEAD":
             return Response(headers=[(b"Content-Type", content_type), NO_STORE, *headers])
 
@@ -109,18 +109,18 @@ class EventsEndpoint:
             return response
 
         start = b"" if options.format == POLL else head(content_type, headers)
-        machine = EventStreamProtocol(listener_context, options, token, identity, start, refusal)
-        return streaming_response(request, machine) if start else await self._poll(request, machine, options, headers)
+        adapter = EventStreamProtocol(listener_context, options, token, identity, start, refusal)
+        return streaming_response(request, adapter) if start else await self._poll(request, adapter, options, headers)
 
     async def _poll(
-        self, request: Request, machine: EventStreamProtocol, options: EventStreamRequest, headers: Headers
+        self, request: Request, adapter: EventStreamProtocol, options: EventStreamRequest, headers: Headers
     ) -> Response:
         """Answer a long poll with the available events and the position from which to continue."""
-        lines = await long_poll(request, machine, options.wait_s)
-        error = machine.refused or machine.error
+        lines = await long_poll(request, adapter, options.wait_s)
+        error = adapter.refused or adapter.error
         if error is not None and not lines:
-            return machine.refusal(error)
-        body = b'{"events":[%b],"next":%b}\n' % (b",".join(lines.splitlines()), msgspec.json.encode(machine.place))
+            return adapter.refusal(error)
+        body = b'{"events":[%b],"next":%b}\n' % (b",".join(lines.splitlines()), msgspec.json.encode(adapter.event_id))
         return Response(body, headers=[JSON, NO_STORE, *headers])
 
 
@@ -144,21 +144,22 @@ def parse_request(request: Request, channels_max: int, wait_s_max: float) -> Eve
     tokens = tuple(value for name, value in pairs if name == "subscription_token")
     if len(tokens) > len(channels):
         raise _invalid("give at most one subscription_token for each channel, in the same order")
-    form = params.get("format") or (LINES if NDJSON in request.all(b"accept") else EVENTS)
-    if form not in (EVENTS, LINES, POLL):
-        raise _invalid(f"format must be events, lines or poll, not {form!r}")
+    format_name = params.get("format") or (LINES if NDJSON in request.all(b"accept") else EVENTS)
+    if format_name not in (EVENTS, LINES, POLL):
+        raise _invalid(f"format must be events, lines or poll, not {format_name!r}")
     last_id = request.all(LAST_ID).decode("latin-1") or (added_ids[-1] if added_ids else params.get("since", ""))
     retained = params.get("retained", "0").lower()
     if retained not in (*TRUE, *FALSE):
         raise _invalid(f"retained must be true or false, not {retained!r}")
     return EventStreamRequest(
-        channels=channels, since=places(last_id, len(channels)), last=int(_number("last", params.get("last", "0"))),
-        retained=retained in TRUE, format=form, tokens=tokens,
+        channels=channels, since=parse_event_id(last_id, len(channels)),
+        last=int(_number("last", params.get("last", "0"))),
+        retained=retained in TRUE, format=format_name, tokens=tokens,
         wait_s=min(_number("wait_s", params.get("wait_s", str(wait_s_max))), wait_s_max),
     )  # fmt: skip
 
 
-def places(last_id: str, count: int) -> tuple[Position | None, ...]:
+def parse_event_id(last_id: str, count: int) -> tuple[Position | None, ...]:
     """Parse an event ID into a position for each of ``count`` channels. Raise ``HttpError`` if it is invalid."""
     found: list[Position | None] = []
     for word in last_id.split(",")[: count + 1] if last_id else ():
@@ -185,5 +186,5 @@ def _number(name: str, text: str) -> float:
     return number
 
 
-def _invalid(sentence: str) -> HttpError:
-    return HttpError(HTTPStatus.UNPROCESSABLE_ENTITY, sentence)
+def _invalid(text: str) -> HttpError:
+    return HttpError(HTTPStatus.UNPROCESSABLE_ENTITY, text)

@@ -28,9 +28,9 @@ NOT_ADMITTED: Final = refusing(HTTPStatus.FORBIDDEN, "this address may not conne
 UPGRADE: Final = re.compile(rb"\r\nupgrade[ \t]*:[^\r\n]*\bwebsocket\b", re.IGNORECASE)
 
 
-def error_response(code: int, sentence: str, headers: Iterable[tuple[str, str]] = ()) -> bytes:
-    """Encode a complete response that closes the connection, with ``sentence`` as its plain-text body."""
-    body = sentence.encode() + b"\n"
+def error_response(code: int, text: str, headers: Iterable[tuple[str, str]] = ()) -> bytes:
+    """Encode a complete response that closes the connection, with ``text`` as its plain-text body."""
+    body = text.encode() + b"\n"
     fields = list(headers)
     upgrade = any(name.lower() == "upgrade" for name, _ in fields)
     lines = [
@@ -189,17 +189,17 @@ class HttpServer:
     async def _open_websocket(self, request: Request) -> Response:
         """Hand an upgrade request over to WebSocket, or respond with 426 Upgrade Required."""
         if b"websocket" not in request.all(b"upgrade").lower():
-            sentence = "this path accepts WebSocket connections only"
-            raise HttpError(HTTPStatus.UPGRADE_REQUIRED, sentence, [(b"Upgrade", b"websocket")])
+            text = "this path accepts WebSocket connections only"
+            raise HttpError(HTTPStatus.UPGRADE_REQUIRED, text, [(b"Upgrade", b"websocket")])
         lines = [f"{request.method} {request.target} HTTP/1.1".encode("latin-1")]
         lines.extend(b"%b: %b" % header for header in request.headers)
         head = b"\r\n".join(lines) + HEAD_END
 
-        def take(transport: Any, data: bytes, lost: Callable[[], None]) -> None:
+        def take_over(transport: Any, data: bytes, lost: Callable[[], None]) -> None:
             # The WebSocket releases the connection count itself, so ``lost`` is not called.
             assert isinstance(request.client, ListenerHttpPeer) and self._listener_context.websockets is not None
             arrival = request.client.arrival
             arrival.expect(transport)
             pass_on(transport, self._listener_context.websockets.opening(arrival), head + data)
 
-        return Response(status=TAKEN_OVER, tunnel=take)
+        return Response(status=TAKEN_OVER, tunnel=take_over)

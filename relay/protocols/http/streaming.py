@@ -51,30 +51,30 @@ class HttpStreamWriter(StreamOutput):
     machine: HttpStreamProtocol
 
     def __init__(
-        self, machine: DialectProtocol, outbox: Outbox, later: Callable[[Callable[[], object]], object]
+        self, adapter: DialectProtocol, outbox: Outbox, later: Callable[[Callable[[], object]], object]
     ) -> None:
-        super().__init__(machine, outbox)
+        super().__init__(adapter, outbox)
         self.answer: HttpStreamConnection | None = None
         self.later = later
 
     def framed(self, frame: bytes) -> bytes:
-        machine = self.machine
-        return machine.before + frame + machine.after if frame else b""
+        adapter = self.machine
+        return adapter.before + frame + adapter.after if frame else b""
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
         self.outbox.send(self.framed(head + body), key, flags)
 
     def ping(self) -> None:
         """Send a keepalive. The client cannot reply, so it is considered alive as long as writes succeed."""
-        if self.machine.beat:
-            self.outbox.send(self.machine.beat, None, CONTROL)
+        if self.machine.heartbeat:
+            self.outbox.send(self.machine.heartbeat, None, CONTROL)
         if self.answer is not None and self.answer.connection is not None:
             self.answer.connection.heard = True
 
-    def hear(self, data: bytes) -> None:
+    def feed(self, data: bytes) -> None:
         """Feed data from a follow-up request to the connection in the next reactor iteration."""
         if self.answer is not None:
-            self.later(partial(self.answer.say, data))
+            self.later(partial(self.answer.client_sent, data))
 
     def leave(self) -> None:
         """End the session normally in the next reactor iteration."""
@@ -90,13 +90,13 @@ class HttpStreamPeer(Peer):
     machine: HttpStreamProtocol
 
     def __init__(
-        self, arrival: PendingConnection, transport: Any, machine: HttpStreamProtocol
+        self, arrival: PendingConnection, transport: Any, adapter: HttpStreamProtocol
     ) -> None:
         self.clock = arrival.listener_context.clock
-        super().__init__(arrival, transport, "https" if arrival.secure else "http", machine)
+        super().__init__(arrival, transport, "https" if arrival.secure else "http", adapter)
 
-    def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
-        return HttpStreamWriter(machine, self.outbox, partial(self.clock.callLater, 0))
+    def build_output(self, adapter: DialectProtocol, whole: bool) -> StreamOutput:
+        return HttpStreamWriter(adapter, self.outbox, partial(self.clock.callLater, 0))
 
     def last_frame(self, reason: int, text: str) -> bytes:
         """Return the bytes with which the protocol adapter ends the response."""
@@ -111,9 +111,9 @@ class HttpStreamConnection(DialectStreamProtocol):
     peer: HttpStreamPeer
 
     def __init__(
-        self, arrival: PendingConnection, transport: Any, machine: HttpStreamProtocol
+        self, arrival: PendingConnection, transport: Any, adapter: HttpStreamProtocol
     ) -> None:
-        super().__init__(arrival.listener_context, HttpStreamPeer(arrival, transport, machine), machine)
+        super().__init__(arrival.listener_context, HttpStreamPeer(arrival, transport, adapter), adapter)
 
     def connectionMade(self) -> None:
         head = self.peer.machine.head
@@ -124,14 +124,14 @@ class HttpStreamConnection(DialectStreamProtocol):
         assert isinstance(line, HttpStreamWriter)
         line.answer = self
 
-    def say(self, data: bytes) -> None:
+    def client_sent(self, data: bytes) -> None:
         """Handle data that the client sent in a request."""
         if self.connection is not None and not self.peer.ended:
             super().dataReceived(data)
 
     def dataReceived(self, data: bytes) -> None:
         """Discard data that follows the request."""
-        self.peer.forget(data)
+        self.peer.discard(data)
 
 
 def head(content_type: bytes, headers: Headers) -> bytes:
@@ -147,8 +147,8 @@ def arrival_of(request: Request) -> PendingConnection:
     return client.arrival
 
 
-def streaming_response(request: Request, machine: HttpStreamProtocol, data: bytes = b"") -> Response:
-    """Start a streaming response that carries the output of the protocol adapter ``machine``.
+def streaming_response(request: Request, adapter: HttpStreamProtocol, data: bytes = b"") -> Response:
+    """Start a streaming response that carries the output of the protocol adapter ``adapter``.
 
     ``data`` is the adapter's first input. May raise ``HttpError``.
     """
@@ -157,17 +157,17 @@ def streaming_response(request: Request, machine: HttpStreamProtocol, data: byte
     if denial is not None:
         raise HttpError(*denial)
 
-    def take(transport: Any, read: bytes, lost: Callable[[], None]) -> None:
+    def take_over(transport: Any, read: bytes, lost: Callable[[], None]) -> None:
         # The stream releases the connection count itself, so ``lost`` is not called.
-        answer = HttpStreamConnection(arrival, transport, machine)
+        answer = HttpStreamConnection(arrival, transport, adapter)
         pass_on(transport, answer)
-        answer.say(data)
+        answer.client_sent(data)
 
-    return Response(status=TAKEN_OVER, tunnel=take)
+    return Response(status=TAKEN_OVER, tunnel=take_over)
 
 
-def upgraded(request: Request, machine: DialectProtocol) -> Response:
-    """Upgrade the request to a WebSocket (RFC 6455 section 4.2) that the protocol adapter ``machine`` serves.
+def upgraded(request: Request, adapter: DialectProtocol) -> Response:
+    """Upgrade the request to a WebSocket (RFC 6455 section 4.2) that the protocol adapter ``adapter`` serves.
 
     No subprotocol or extension is negotiated.
 
@@ -179,20 +179,20 @@ def upgraded(request: Request, machine: DialectProtocol) -> Response:
         request.method != "GET" or b"websocket" not in request.all(b"upgrade").lower() or not upgrade.is_key(key)
         or request.all(b"sec-websocket-version") != b"13"
     ):  # fmt: skip
-        wanted = [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", b"13")]
-        raise HttpError(HTTPStatus.UPGRADE_REQUIRED, "this path accepts WebSocket connections only", wanted)
+        required_headers = [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", b"13")]
+        raise HttpError(HTTPStatus.UPGRADE_REQUIRED, "this path accepts WebSocket connections only", required_headers)
     arrival = arrival_of(request)
     denial = located(arrival, request.headers)
     if denial is not None:
         raise HttpError(*denial)
 
-    def take(transport: Any, read: bytes, lost: Callable[[], None]) -> None:
+    def take_over(transport: Any, read: bytes, lost: Callable[[], None]) -> None:
         # The WebSocket releases the connection count itself, so ``lost`` is not called.
         transport.write(upgrade.response(upgrade.Request(request.path, "", "", [], key, False), ""))
-        row = DialectSpec(name=machine.name, protocol=machine.name, text=machine.text, messages=lambda _: machine)
+        row = DialectSpec(name=adapter.name, protocol=adapter.name, text=adapter.text, messages=lambda _: adapter)
         pass_on(transport, connection_of(arrival, transport, row), read)
 
-    return Response(status=TAKEN_OVER, tunnel=take)
+    return Response(status=TAKEN_OVER, tunnel=take_over)
 
 
 class BufferingTransport:
@@ -226,8 +226,8 @@ class BufferingTransport:
         """Do nothing, because there is no input."""
 
 
-async def long_poll(request: Request, machine: HttpStreamProtocol, wait_s: float) -> bytes:
-    """Wait until the protocol adapter ``machine`` writes something, and return that output.
+async def long_poll(request: Request, adapter: HttpStreamProtocol, wait_s: float) -> bytes:
+    """Wait until the protocol adapter ``adapter`` writes something, and return that output.
 
     Returns:
         All bytes written in the same reactor iteration as the first write, or ``b""`` if nothing was written within
@@ -237,9 +237,9 @@ async def long_poll(request: Request, machine: HttpStreamProtocol, wait_s: float
         HttpError: If a client behind a proxy has too many connections.
     """
     client, caller, listener_context = request.client, request.caller, arrival_of(request).listener_context
-    if caller.address != arrival_of(request).host and listener_context.crowded(caller.address):
-        sentence = f"{caller.address} has reached its connection limit (limits.connections_per_address_max)"
-        raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, sentence)
+    if caller.address != arrival_of(request).host and listener_context.is_at_address_limit(caller.address):
+        text = f"{caller.address} has reached its connection limit (limits.connections_per_address_max)"
+        raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, text)
     # Track this request separately, because a proxy may reuse the connection for another client.
     arrival = PendingConnection(
         listener_context, client.address, caller.address, secure=client.secure, certificate=client.certificate
@@ -257,11 +257,11 @@ async def long_poll(request: Request, machine: HttpStreamProtocol, wait_s: float
         listener_context.clock.callLater(0, fire)
 
     transport = BufferingTransport(done)
-    answer = HttpStreamConnection(arrival, transport, machine)
+    answer = HttpStreamConnection(arrival, transport, adapter)
     late = listener_context.wheel.after(wait_s, done)
     try:
         answer.makeConnection(transport)
-        answer.say(b"")
+        answer.client_sent(b"")
         await ready
         answer.peer.outbox.flush()  # the dialect already considers these bytes sent
     finally:
@@ -281,10 +281,10 @@ def shared(request: Request) -> Headers:
     arrival = arrival_of(request)
     listener_context = arrival.listener_context
     if not origin.allows(listener_context.listener.websocket.origins, page, request.all(b"host").decode("latin-1")):
-        sentence = f"pages from {page} may not connect here; websocket.origins of the listener names those that may"
+        text = f"pages from {page} may not connect here; websocket.origins of the listener names those that may"
         if listener_context.on_refused is not None:
-            listener_context.on_refused(arrival.host, page, sentence)
-        raise HttpError(HTTPStatus.FORBIDDEN, sentence)
+            listener_context.on_refused(arrival.host, page, text)
+        raise HttpError(HTTPStatus.FORBIDDEN, text)
     return [
         (b"Access-Control-Allow-Origin", page.encode("latin-1")), (b"Access-Control-Allow-Credentials", b"true"),
         (b"Vary", b"Origin"),
@@ -293,10 +293,10 @@ def shared(request: Request) -> Headers:
 
 async def preflight(request: Request) -> Response:
     """Respond to a CORS preflight request."""
-    wanted = request.all(b"access-control-request-headers")
+    requested_headers = request.all(b"access-control-request-headers")
     headers = [
         *shared(request), (b"Access-Control-Allow-Methods", b"GET, POST"), (b"Access-Control-Max-Age", PREFLIGHT_S),
     ]  # fmt: skip
-    if wanted:
-        headers.append((b"Access-Control-Allow-Headers", wanted))
+    if requested_headers:
+        headers.append((b"Access-Control-Allow-Headers", requested_headers))
     return Response(status=HTTPStatus.NO_CONTENT, headers=headers)

@@ -45,9 +45,9 @@ class KcpEndpoint(DatagramEndpoint):
     """
 
     def __init__(
-        self, reactor: Any, settings: Kcp, address: str, reuse_port: bool, given: socket | None = None
+        self, reactor: Any, settings: Kcp, address: str, reuse_port: bool, inherited: socket | None = None
     ) -> None:
-        super().__init__(reactor, address, reuse_port, given)
+        super().__init__(reactor, address, reuse_port, inherited)
         self._settings = settings
         self._options = options_of(settings)
         self._cipher = cipher_for(settings)

@@ -106,25 +106,25 @@ class KcpPort(ConnectionPort[KcpTransport]):
         touched: dict[KcpTransport, None] = {}
         conv_of = segment.conv_of
         unmatched = 0
-        for datagram, place in batch:
+        for datagram, address in batch:
             payload = opened(datagram)
             if not payload:
                 unmatched += 1
                 continue
-            transport = sessions.get(place)
+            transport = sessions.get(address)
             # Fast path: the datagram belongs to this address's conversation. Parity packets do not name one.
             if transport is None or (
                 conv_of(payload) != transport.session.kcp.conv
                 if len(payload) < 24 or payload[4] <= segment.TELL
                 else payload[4] == DATA and conv_of(payload, FEC_BYTES) != transport.session.kcp.conv
             ):
-                transport = self._arrived(payload, place, transport, now)
+                transport = self._arrived(payload, address, transport, now)
                 if transport is None:
                     unmatched += 1
                     if self._cipher.authenticated:
-                        self.ask_others(datagram, place)
+                        self.forward_to_all_workers(datagram, address)
                     continue
-            transport.heard_at = now
+            transport.last_received_at = now
             if transport.unproven:
                 transport.budget += len(datagram) * AMPLIFICATION_MAX
             transport.session.input(payload, now)
@@ -142,7 +142,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
             # The deliveries above may have scheduled outbox flushes. Schedule this last, so that it sends their output.
             self._at_turn_end(self._flush)
 
-    def _arrived(self, payload: bytes, place: Address, known: KcpTransport | None, now: int) -> KcpTransport | None:
+    def _arrived(self, payload: bytes, address: Address, known: KcpTransport | None, now: int) -> KcpTransport | None:
         """Find or create the session for a payload, or return None.
 
         This is called when the payload's KCP conversation ID does not match a session at the sender's address.
@@ -156,24 +156,24 @@ class KcpPort(ConnectionPort[KcpTransport]):
         if authenticated:
             mover = self._convs.get(conv)
             if mover is not None and mover is not known:
-                return self._move(mover, first, place, known)
+                return self._move(mover, first, address, known)
         if cmd != segment.PUSH or sn != 0 or len(plain) == segment.HEADER_BYTES:
             return None
         if known is not None:
-            if not authenticated and now - known.heard_at < REPLACE_SILENCE_MS:
+            if not authenticated and now - known.last_received_at < REPLACE_SILENCE_MS:
                 return None
             known.lost(REPLACED)
-        return self._begin(conv, plain[segment.HEADER_BYTES], place, now)
+        return self._begin(conv, plain[segment.HEADER_BYTES], address, now)
 
     def _move(
-        self, mover: KcpTransport, first: tuple[int, int, int, int], place: Address, known: KcpTransport | None
+        self, mover: KcpTransport, first: tuple[int, int, int, int], address: Address, known: KcpTransport | None
     ) -> KcpTransport | None:
         """Move the session ``mover`` to a new address, unless the segment from that address could be a replay."""
         if known is not None or not mover.session.kcp.fresh(*first[1:]):
             return None
-        self.sessions.pop(mover.place, None)
-        mover.place = place
-        self.sessions[place] = mover
+        self.sessions.pop(mover.peer_address, None)
+        mover.peer_address = address
+        self.sessions[address] = mover
         self.moved += 1
         if not mover.unproven:
             mover.unproven = True
@@ -182,19 +182,21 @@ class KcpPort(ConnectionPort[KcpTransport]):
         mover.session.kcp.proven = False
         return mover
 
-    def _begin(self, conv: int, first: int, place: Address, now: int) -> KcpTransport | None:
+    def _begin(self, conv: int, first: int, peer_address: Address, now: int) -> KcpTransport | None:
         if self.closing or self._unproven >= self._settings.unproven_max or conv in self._convs:
             return None
-        address = address_of(place)
+        address = address_of(peer_address)
         # Majula and smux version 2 both start with the byte 2, so a listener cannot offer both.
         with_smux = self._settings.smux and MAJULA not in self.factory.listener_context.listener.protocols
-        carried = first if with_smux and first in SMUX_VERSIONS else 0
-        protocol = self._carrier(carried, address) if carried else self.factory.buildProtocol(address)
+        smux_version = first if with_smux and first in SMUX_VERSIONS else 0
+        protocol = (
+            self._build_smux_session(smux_version, address) if smux_version else self.factory.buildProtocol(address)
+        )
         if protocol is None:
             return None
         session = KcpSession(conv, self._options, self._cipher, self._random_bytes)
-        transport = KcpTransport(self, session, address, place, now)
-        self.sessions[place] = transport
+        transport = KcpTransport(self, session, address, peer_address, now)
+        self.sessions[peer_address] = transport
         if self._cipher.authenticated:
             self._convs[conv] = transport
         self._unproven += 1
@@ -202,14 +204,14 @@ class KcpPort(ConnectionPort[KcpTransport]):
         protocol.makeConnection(transport)  # type: ignore[arg-type]  # It implements the part of ITransport in use.
         return transport
 
-    def _carrier(self, version: int, address: IAddress) -> IProtocol | None:
+    def _build_smux_session(self, version: int, address: IAddress) -> IProtocol | None:
         host, listener_context = host_of(address), self.factory.listener_context
         if not self.factory.admits(host):
             listener_context.refused += 1
             return None
         listener_context.arrive(host)
         session = SmuxSession(version, address, self.factory.buildProtocol)
-        session.over(lambda: listener_context.leave(host))
+        session.on_end(lambda: listener_context.leave(host))
         return session
 
     def _prove(self, transport: KcpTransport) -> None:
@@ -227,7 +229,7 @@ class KcpPort(ConnectionPort[KcpTransport]):
             if transport.unproven:
                 datagrams = transport.within_budget(datagrams)
             if datagrams and self._socket is not None:
-                self._socket.send(datagrams, transport.place)
+                self._socket.send(datagrams, transport.peer_address)
         if session.kcp.dead:
             self.soon(lambda: transport.lost(DEAD))
             return
@@ -251,15 +253,15 @@ class KcpPort(ConnectionPort[KcpTransport]):
         """Close sessions that have been silent for too long, and run the smux keepalives."""
         oldest = self.now() - int(self._settings.idle_timeout_s * 1000)
         for transport in list(self.sessions.values()):
-            if transport.heard_at < oldest:
+            if transport.last_received_at < oldest:
                 transport.lost(TIMED_OUT)
             elif type(transport.protocol) is SmuxSession:
-                transport.protocol.beat(int(smux.KEEPALIVE_S / SWEEP_S), int(smux.SILENCE_S / SWEEP_S))
+                transport.protocol.keepalive(int(smux.KEEPALIVE_S / SWEEP_S), int(smux.SILENCE_S / SWEEP_S))
 
-    def forget(self, transport: KcpTransport) -> None:
+    def remove(self, transport: KcpTransport) -> None:
         """Remove a closed session."""
-        if self.sessions.get(transport.place) is transport:
-            del self.sessions[transport.place]
+        if self.sessions.get(transport.peer_address) is transport:
+            del self.sessions[transport.peer_address]
         conv = transport.session.kcp.conv
         if self._convs.get(conv) is transport:
             del self._convs[conv]

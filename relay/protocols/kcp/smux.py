@@ -25,7 +25,7 @@ from relay.wire.kcp import smux
 
 log = Logger(namespace="relay.protocols.kcp_smux")
 
-SMUX_HELD_BYTES_MAX: Final = 4_194_304
+SMUX_BUFFERED_BYTES_MAX: Final = 4_194_304
 """Reading from a session is paused when its streams together have buffered this many bytes.
 
 This is the only flow control in smux version 1.
@@ -39,23 +39,23 @@ class SmuxSession:
     """Demultiplexes a KCP session into streams. ``build(address)`` returns a stream's protocol, or None to reject it.
     """
 
-    __slots__ = ("_address", "_build", "_marked", "_over", "machine", "silent", "streams", "transport")
+    __slots__ = ("_address", "_build", "_marked", "_on_end", "mux", "silent", "streams", "transport")
 
     def __init__(self, version: int, address: IAddress, build: Callable[[IAddress], IProtocol | None]) -> None:
-        self.machine = smux.Smux(False, version)
+        self.mux = smux.Smux(False, version)
         self.streams: dict[int, SmuxTransport] = {}
         self.transport: Any = None
         self.silent = 0
         self._address = address
         self._build = build
-        self._over: Callable[[], object] | None = None
+        self._on_end: Callable[[], object] | None = None
         self._marked = False
 
-    def over(self, function: Callable[[], object]) -> None:
+    def on_end(self, function: Callable[[], object]) -> None:
         """Register a function to call when the session ends."""
-        self._over = function
+        self._on_end = function
 
-    def beat(self, alive_every: int, silent_max: int) -> None:
+    def keepalive(self, alive_every: int, silent_max: int) -> None:
         """Send a keepalive if one is due, or abort the session if it has been silent for too long.
 
         The port calls this on every sweep, which is its periodic check of all sessions.
@@ -64,25 +64,25 @@ class SmuxSession:
             alive_every: The number of sweeps between keepalives.
             silent_max: The session is aborted after this many sweeps without input.
         """
-        self.silent = 0 if self.machine.heard else self.silent + 1
-        self.machine.heard = False
+        self.silent = 0 if self.mux.heard else self.silent + 1
+        self.mux.heard = False
         if self.silent >= silent_max:
             self.transport.abortConnection()
         elif self.silent % alive_every == 0:
-            self.machine.keep_alive()
+            self.mux.keep_alive()
             self.flush()
 
     def flush(self) -> None:
         """Write smux's pending output to the KCP session."""
-        machine = self.machine
-        if machine.output and self.transport is not None:
-            output, machine.output = machine.output, []
+        mux = self.mux
+        if mux.output and self.transport is not None:
+            output, mux.output = mux.output, []
             self.transport.write(b"".join(output))
 
-    def held(self) -> None:
+    def update_backpressure(self) -> None:
         """Pause or resume reading the session according to how much its streams have buffered."""
         if self.transport is not None:
-            if self.machine.held_bytes > SMUX_HELD_BYTES_MAX:
+            if self.mux.held_bytes > SMUX_BUFFERED_BYTES_MAX:
                 self.transport.pauseProducing()
             else:
                 self.transport.resumeProducing()
@@ -99,26 +99,26 @@ class SmuxSession:
 
     def dataReceived(self, data: bytes) -> None:
         """Dispatch frames to their streams. Invalid input aborts the session."""
-        machine = self.machine
+        mux = self.mux
         try:
-            events = machine.input(data)
+            events = mux.input(data)
         except RemoteProtocolError:
             self.transport.abortConnection()
             return
-        for what, sid, piece in events:
+        for kind, sid, piece in events:
             stream = self.streams.get(sid)
-            if what == smux.OPENED:
+            if kind == smux.OPENED:
                 self._open(sid)
             elif stream is None:
-                if what == smux.DATA:
-                    machine.consumed(sid, len(piece))
-            elif what == smux.DATA:
+                if kind == smux.DATA:
+                    mux.consumed(sid, len(piece))
+            elif kind == smux.DATA:
                 stream.received(piece)
-            elif what == smux.ENDED:
+            elif kind == smux.ENDED:
                 stream.ended()
             else:
                 stream.writable()
-        self.held()
+        self.update_backpressure()
         self.flush()
 
     def connectionLost(self, reason: Failure) -> None:
@@ -126,13 +126,13 @@ class SmuxSession:
         self.transport = None
         for stream in list(self.streams.values()):
             stream.lost(reason)
-        if self._over is not None:
-            self._over()
+        if self._on_end is not None:
+            self._on_end()
 
     def _open(self, sid: int) -> None:
         protocol = self._build(self._address)
         if protocol is None:
-            self.machine.reset(sid)
+            self.mux.reset(sid)
             return
         stream = self.streams[sid] = SmuxTransport(self, sid, protocol)
         protocol.makeConnection(stream)  # type: ignore[arg-type]  # implements enough of ITransport
@@ -157,9 +157,9 @@ class SmuxTransport:
     """The transport for one smux stream."""
 
     __slots__ = (
+        "_buffered",
         "_closing",
         "_ended",
-        "_held",
         "_paused",
         "_producer",
         "_reasons",
@@ -169,15 +169,15 @@ class SmuxTransport:
         "protocol",
     )  # fmt: skip
 
-    def __init__(self, carrier: SmuxSession, sid: int, protocol: IProtocol) -> None:
+    def __init__(self, session: SmuxSession, sid: int, protocol: IProtocol) -> None:
         self.protocol: IProtocol | None = protocol
-        self.nodelay = carrier.transport.nodelay
-        self._session = carrier
+        self.nodelay = session.transport.nodelay
+        self._session = session
         self._sid = sid
         self._producer: Any = None
         self._reasons: frozenset[str] = frozenset()  # why the producer is paused
         self._paused = False  # whether reading is paused
-        self._held: deque[bytes] = deque()
+        self._buffered: deque[bytes] = deque()
         self._ended = False  # the peer's FIN follows the buffered data
         self._closing = False
 
@@ -185,36 +185,36 @@ class SmuxTransport:
 
     def received(self, data: bytes) -> None:
         """Deliver data from the peer, or buffer it while reading is paused or earlier data is waiting."""
-        if self._paused or self._held:
-            self._held.append(data)
+        if self._paused or self._buffered:
+            self._buffered.append(data)
         else:
-            self._take(data)
+            self._deliver(data)
 
-    def _take(self, data: bytes) -> None:
-        self._session.machine.consumed(self._sid, len(data))
+    def _deliver(self, data: bytes) -> None:
+        self._session.mux.consumed(self._sid, len(data))
         if self.protocol is not None:
             self.protocol.dataReceived(data)
 
     def ended(self) -> None:
         """Handle the peer's FIN by closing both directions."""
-        if self._held:
+        if self._buffered:
             self._ended = True  # deliver the buffered data first
             return
-        self._session.machine.finish(self._sid)
+        self._session.mux.finish(self._sid)
         self.lost(DONE)
 
     def writable(self) -> None:
         """Resume writing now that the stream's window has opened."""
         self._pause("window", False)
         if self._closing:
-            self._session.machine.finish(self._sid)
+            self._session.mux.finish(self._sid)
 
-    def pause(self, yes: bool) -> None:
-        """Pause the stream's producer if ``yes`` is true, and otherwise resume it.
+    def pause(self, paused: bool) -> None:
+        """Pause the stream's producer if ``paused`` is true, and otherwise resume it.
 
         The session calls this when its send buffer fills up or drains.
         """
-        self._pause("session", yes)
+        self._pause("session", paused)
 
     def lost(self, reason: Failure) -> None:
         """Remove the stream and notify its protocol. Later calls do nothing."""
@@ -223,8 +223,8 @@ class SmuxTransport:
             return
         session = self._session
         session.streams.pop(self._sid, None)
-        held, self._held = self._held, deque()
-        session.machine.consumed(self._sid, sum(map(len, held)))
+        buffered, self._buffered = self._buffered, deque()
+        session.mux.consumed(self._sid, sum(map(len, buffered)))
         producer, self._producer = self._producer, None
         try:
             if producer is not None:
@@ -232,13 +232,13 @@ class SmuxTransport:
             protocol.connectionLost(reason)
         except Exception:  # noqa: BLE001 - a bug in one stream must not affect the others
             log.failure("unexpected error while closing a smux stream")
-        session.held()  # this stream's buffer may have paused the session
+        session.update_backpressure()  # this stream's buffer may have paused the session
 
-    def _pause(self, why: str, yes: bool) -> None:
+    def _pause(self, reason: str, paused: bool) -> None:
         before = bool(self._reasons)
-        self._reasons = self._reasons | {why} if yes else self._reasons - {why}
+        self._reasons = self._reasons | {reason} if paused else self._reasons - {reason}
         if self._producer is not None and bool(self._reasons) != before:
-            if yes:
+            if paused:
                 self._producer.pauseProducing()
             else:
                 self._producer.resumeProducing()
@@ -249,7 +249,7 @@ class SmuxTransport:
         """Send as much as the window allows, and queue the rest."""
         if self.protocol is None or self._closing:
             return
-        waiting = self._session.machine.send(self._sid, data)
+        waiting = self._session.mux.send(self._sid, data)
         self._session.flush()
         if waiting > STREAM_WAITING_BYTES_MAX:
             self._pause("window", True)
@@ -257,7 +257,7 @@ class SmuxTransport:
     def loseWriteConnection(self) -> None:
         """Send FIN after the queued data."""
         self._closing = True
-        self._session.machine.finish(self._sid)
+        self._session.mux.finish(self._sid)
         self._session.flush()
 
     def loseConnection(self) -> None:
@@ -272,7 +272,7 @@ class SmuxTransport:
             session.soon(self._abort)
 
     def _abort(self) -> None:
-        self._session.machine.reset(self._sid)
+        self._session.mux.reset(self._sid)
         self.lost(ABORTED)
         self._session.flush()
 
@@ -296,11 +296,11 @@ class SmuxTransport:
                 session.soon(self._resume)
 
     def _resume(self) -> None:
-        while self._held and not self._paused:
-            self._take(self._held.popleft())
-        if self._ended and not self._held:
+        while self._buffered and not self._paused:
+            self._deliver(self._buffered.popleft())
+        if self._ended and not self._buffered:
             self.ended()
-        self._session.held()
+        self._session.update_backpressure()
         self._session.flush()
 
     def getPeer(self) -> IAddress:

@@ -36,19 +36,19 @@ class KcpTransport(DatagramTransport):
     """One session of a ``KcpPort``.
 
     Attributes:
-        place: The peer's current address.
+        peer_address: The peer's current address.
         unproven: True until the peer proves that it can receive at that address. Meanwhile, ``budget`` limits how many
             bytes are sent to it.
     """
 
-    __slots__ = ("_paused", "heard_at", "place", "session", "unproven")
+    __slots__ = ("_paused", "last_received_at", "peer_address", "session", "unproven")
     _port: KcpPort
 
-    def __init__(self, port: KcpPort, session: KcpSession, address: IAddress, place: Any, now: int) -> None:
+    def __init__(self, port: KcpPort, session: KcpSession, address: IAddress, peer_address: Any, now: int) -> None:
         super().__init__(port, address)
         self.session = session
-        self.place = place
-        self.heard_at = now
+        self.peer_address = peer_address
+        self.last_received_at = now
         self.unproven = True
         self._paused = False  # Whether reading is paused.
 
@@ -80,7 +80,7 @@ class KcpTransport(DatagramTransport):
 
     def lost(self, reason: Failure) -> None:
         if self.protocol is not None:
-            self._port.forget(self)
+            self._port.remove(self)
             self._notify_lost(reason, log, "KCP session")
 
     @property

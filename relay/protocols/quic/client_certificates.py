@@ -48,18 +48,18 @@ def client_certificate(connection: BoundedConnection) -> crypto.X509 | None:
     store = crypto.X509Store()
     for authority in x509.load_pem_x509_certificates(configuration.cadata or b""):
         store.add_cert(crypto.X509.from_cryptography(authority))
-    made = crypto.X509.from_cryptography(shown)
+    certificate = crypto.X509.from_cryptography(shown)
     between = [crypto.X509.from_cryptography(each) for each in chain]
     try:
-        crypto.X509StoreContext(store, made, between).verify_certificate()
+        crypto.X509StoreContext(store, certificate, between).verify_certificate()
     except crypto.X509StoreContextError as error:
         raise CertificateRejected(BAD_CERTIFICATE, str(error)) from None
     try:
         usage = shown.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except x509.ExtensionNotFound:
-        return made
+        return certificate
     except ValueError as error:
         raise CertificateRejected(BAD_CERTIFICATE, str(error)) from None
     if not any(purpose in CLIENTS for purpose in usage):
         raise CertificateRejected(BAD_CERTIFICATE, "the certificate is not for clients")
-    return made
+    return certificate

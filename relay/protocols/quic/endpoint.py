@@ -48,17 +48,19 @@ def certificate_of(options: config.Tls) -> QuicConfiguration:
     context_of(options)  # Reports problems with the files, and checks that the key matches the certificate.
     from aioquic.quic.configuration import QuicConfiguration
 
-    made = QuicConfiguration(is_client=False)
+    configuration = QuicConfiguration(is_client=False)
     try:
         if options.client_ca:
-            made.verify_mode = ssl.CERT_REQUIRED if options.client_required else ssl.CERT_OPTIONAL
+            configuration.verify_mode = ssl.CERT_REQUIRED if options.client_required else ssl.CERT_OPTIONAL
             with open(options.client_ca, "rb") as file:
-                made.cadata = file.read()
-            load_pem_x509_certificates(made.cadata)
-        made.load_cert_chain(options.certificate, options.key, str(options.key_password or "").encode() or None)
+                configuration.cadata = file.read()
+            load_pem_x509_certificates(configuration.cadata)
+        configuration.load_cert_chain(
+            options.certificate, options.key, str(options.key_password or "").encode() or None
+        )
     except (ValueError, TypeError, IndexError, OSError) as error:
         raise ConfigError(f"{options.key}: not usable for QUIC ({error})") from None
-    return made
+    return configuration
 
 
 class QuicEndpoint(DatagramEndpoint):
@@ -71,14 +73,14 @@ class QuicEndpoint(DatagramEndpoint):
         contexts: TlsContexts,
         address: str,
         reuse_port: bool,
-        given: socket | None = None,
+        inherited: socket | None = None,
         protocols: Collection[str] = (RELAY,),
     ) -> None:
-        super().__init__(reactor, address, reuse_port, given)
+        super().__init__(reactor, address, reuse_port, inherited)
         self._settings = settings
         self._contexts = contexts
         self._protocols = protocols
-        self._made: QuicConfiguration | None = None
+        self._configuration: QuicConfiguration | None = None
         self._loaded: object = None
         self._keys: TextIO | None = None
 
@@ -91,10 +93,10 @@ class QuicEndpoint(DatagramEndpoint):
     def configuration(self) -> QuicConfiguration:
         """Return the configuration for a new connection, rebuilding it if the certificate was reloaded."""
         loaded = self._contexts.current
-        if self._made is None or loaded is not self._loaded:
+        if self._configuration is None or loaded is not self._loaded:
             self._loaded = loaded
-            self._made = server_configuration(loaded, self._settings, self._keys, self._protocols)
-        return self._made
+            self._configuration = server_configuration(loaded, self._settings, self._keys, self._protocols)
+        return self._configuration
 
 
 def server_configuration(

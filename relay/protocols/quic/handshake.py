@@ -67,7 +67,7 @@ class QuicAcceptor:
         self._wasted = 0
         self._wasted_since = 0.0
 
-    def begin(self, datagram: bytes, place: Address, now: float) -> QuicTransport | None:
+    def begin(self, datagram: bytes, address: Address, now: float) -> QuicTransport | None:
         """Create and return a connection for a client's first datagram.
 
         Return None if the datagram was ignored, or was answered with a Retry or Version Negotiation packet.
@@ -81,19 +81,19 @@ class QuicAcceptor:
         if header.version not in VERSIONS:
             if header.version and header.packet_type is not QuicPacketType.VERSION_NEGOTIATION:
                 ids = header.destination_cid, header.source_cid
-                self._port.send([encode_quic_version_negotiation(*ids, supported_versions=VERSIONS)], place)
+                self._port.send([encode_quic_version_negotiation(*ids, supported_versions=VERSIONS)], address)
             return None
         if header.packet_type is not QuicPacketType.INITIAL or len(header.destination_cid) < CONNECTION_ID_BYTES_MIN:
             return None
         if self._port.opening >= self._settings.opening_max:
             return None
         # Check the token even without load, because a client that was sent a Retry needs its original ID.
-        original = self._proved(header, place, now)
+        original = self._proved(header, address, now)
         if original is None and self._must_prove(now):
             # An expired token, or one from another server, is treated as absent (RFC 9000 section 8.1.3).
-            self._send_away(header, place, now)
+            self._reject(header, address, now)
             return None
-        return self._accept(header, original, datagram, place, now)
+        return self._accept(header, original, datagram, address, now)
 
     def _must_prove(self, now: float) -> bool:
         settings = self._settings
@@ -104,21 +104,21 @@ class QuicAcceptor:
             self._wasted, self._wasted_since = 0, now
         return self._port.opening + self._wasted >= settings.retry_from
 
-    def _proved(self, header: QuicHeader, place: Address, now: float) -> bytes | None:
+    def _proved(self, header: QuicHeader, address: Address, now: float) -> bytes | None:
         """Return the original connection ID from a Retry token, or None if the token is missing or invalid."""
         if not header.token:
             return None
         try:
             return self._retry.validate_token(
-                address=place, destination_cid=header.destination_cid, token=header.token, now=now
+                address=address, destination_cid=header.destination_cid, token=header.token, now=now
             )
         except ValueError:
             return None
 
-    def _send_away(self, header: QuicHeader, place: Address, now: float) -> None:
+    def _reject(self, header: QuicHeader, address: Address, now: float) -> None:
         name = self._random_bytes(CONNECTION_ID_BYTES)
         token = self._retry.create_token(
-            address=place,
+            address=address,
             original_destination_connection_id=header.destination_cid,
             retry_source_connection_id=name,
             now=now,
@@ -129,28 +129,28 @@ class QuicAcceptor:
             original_destination_cid=header.destination_cid, retry_token=token,
         )  # fmt: skip
         self._port.retries += 1
-        self._port.send([retry], place)
+        self._port.send([retry], address)
 
     def _accept(
-        self, header: QuicHeader, original: bytes | None, datagram: bytes, place: Address, now: float
+        self, header: QuicHeader, original: bytes | None, datagram: bytes, peer_address: Address, now: float
     ) -> QuicTransport | None:
         settings, port = self._settings, self._port
         configuration = self._configuration()
         # Disable resumption with client certificates, because a resuming client does not present one.
-        again = settings.tickets_max > 0 and not configuration.verify_mode
+        resumable = settings.tickets_max > 0 and not configuration.verify_mode
         connection = BoundedConnection(
             configuration,
             settings.streams_max,
             settings.stream_bytes_max,
             original_destination_connection_id=original or header.destination_cid,
             retry_source_connection_id=header.destination_cid if original else None,
-            session_ticket_fetcher=port.tickets.take if again else None,
-            session_ticket_handler=port.tickets.add if again else None,
+            session_ticket_fetcher=port.tickets.pop if resumable else None,
+            session_ticket_handler=port.tickets.add if resumable else None,
             named=port.named,
         )
-        address = address_of(place)
+        address = address_of(peer_address)
         transport = QuicTransport(port, connection, address)
-        if not port.give(transport, datagram, place, now) or not connection.begun:
+        if not port.deliver(transport, datagram, peer_address, now) or not connection.begun:
             self._wasted += 1
             return None
         protocol = port.factory.buildProtocol(address)

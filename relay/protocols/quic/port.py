@@ -69,7 +69,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
         self.ignored = self.retries = self.resumed = self.early = self.dropped = 0
         self.queue_bytes_max = settings.queue_bytes_max
         # erpc's clients send nothing while they are idle, and expect the server to keep the connection alive.
-        self._keeps_alive = "teleport" in factory.listener_context.listener.protocols
+        self._sends_keepalives = "teleport" in factory.listener_context.listener.protocols
         self.tickets = Tickets(settings.tickets_max)
         self._openings = QuicAcceptor(self, settings, configuration, random_bytes)
 
@@ -80,7 +80,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
         now = self.now_s()
         connections = self.connections
         touched: dict[QuicTransport, None] = {}
-        for datagram, place in batch:
+        for datagram, address in batch:
             if not datagram:
                 continue
             if datagram[0] & LONG_HEADER:
@@ -89,42 +89,46 @@ class QuicPort(ConnectionPort[QuicTransport]):
             else:
                 transport = connections.get(datagram[1 : 1 + CONNECTION_ID_BYTES])
             if transport is None:
-                if not datagram[0] & LONG_HEADER and len(datagram) > 1 and self.passed_on(datagram[1], datagram, place):
+                if (
+                    not datagram[0] & LONG_HEADER
+                    and len(datagram) > 1
+                    and self.passed_on(datagram[1], datagram, address)
+                ):
                     continue
-                transport = None if self.closing else self._openings.begin(datagram, place, now)
+                transport = None if self.closing else self._openings.begin(datagram, address, now)
                 if transport is None:
                     self.ignored += 1
                     continue
-            elif not self.give(transport, datagram, place, now):
+            elif not self.deliver(transport, datagram, address, now):
                 continue
             touched[transport] = None
         for transport in touched:
             transport.link.connection.acknowledge_now()
-            self._take(transport)
+            self._process_events(transport)
             self.mark(transport)
 
-    def claims(self, datagram: bytes, place: Address) -> bool:
+    def claims(self, datagram: bytes, address: Address) -> bool:
         if datagram[0] & LONG_HEADER:
             return datagram[1:5] in VERSIONS
         return datagram[1 : 1 + CONNECTION_ID_BYTES] in self.connections
 
-    def give(self, transport: QuicTransport, datagram: bytes, place: Address, now: float) -> bool:
+    def deliver(self, transport: QuicTransport, datagram: bytes, address: Address, now: float) -> bool:
         """Pass a datagram to a connection. If aioquic raises an exception, close the connection and return False."""
         connection = transport.link.connection
         if transport.opening:
             transport.budget += len(datagram) * AMPLIFICATION_MAX
         before = connection.get_peer_address()
         try:
-            connection.receive_datagram(datagram, place, now)
+            connection.receive_datagram(datagram, address, now)
         except Exception:  # noqa: BLE001 - Input that makes aioquic fail must close only that connection.
             log.failure("unexpected error while handling a datagram")
             transport.lost(ABORTED)
             return False
-        if place != before and before is not None and connection.get_peer_address() == place:
+        if address != before and before is not None and connection.get_peer_address() == address:
             self.moved += 1
         return True
 
-    def _take(self, transport: QuicTransport) -> None:
+    def _process_events(self, transport: QuicTransport) -> None:
         try:
             transport.link.take()
         except Exception:  # noqa: BLE001 - A bug in one connection must not affect the others.
@@ -133,11 +137,11 @@ class QuicPort(ConnectionPort[QuicTransport]):
 
     # --- for transports ---------------------------------------------------------------------------------------------
 
-    def name(self, transport: QuicTransport, connection_id: bytes, yes: bool) -> None:
-        """Register a connection ID for ``transport``, or retire it if ``yes`` is false."""
+    def name(self, transport: QuicTransport, connection_id: bytes, active: bool) -> None:
+        """Register a connection ID for ``transport``, or retire it if ``active`` is false."""
         if transport not in self.transports:
             return
-        if yes:
+        if active:
             self.connections[connection_id] = transport
             transport.ids.add(connection_id)
         elif self.connections.get(connection_id) is transport:
@@ -151,7 +155,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
         self.resumed += resumed
         self.early += early
 
-    def forget(self, transport: QuicTransport) -> bool:
+    def remove(self, transport: QuicTransport) -> bool:
         """Remove a connection and tell the client that it is closed. Return False if it had already been removed."""
         if transport not in self.transports:
             return False
@@ -180,7 +184,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
             return
         now = self.now_s()
         self._send_due(transport, now)
-        self._take(transport)
+        self._process_events(transport)
         transport.settle()
         if transport in self.transports:
             timer = transport.link.connection.get_timer()
@@ -192,15 +196,15 @@ class QuicPort(ConnectionPort[QuicTransport]):
         sent = transport.link.connection.datagrams_to_send(now)
         if not sent:
             return
-        place = sent[0][1]
-        datagrams = [datagram for datagram, to in sent if to == place]
+        address = sent[0][1]
+        datagrams = [datagram for datagram, to in sent if to == address]
         if transport.opening and not transport.link.connection.proven:
             # aioquic applies the same limit. We enforce it too, rather than depend on that.
             datagrams = transport.within_budget(datagrams)
-        self.send(datagrams, place)
+        self.send(datagrams, address)
         # Datagrams for another address are path probes, which are rare and come singly.
         for datagram, to in sent:
-            if to != place:
+            if to != address:
                 self.send([datagram], to)
 
     # --- time -------------------------------------------------------------------------------------------------------
@@ -217,7 +221,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
         """
         now = self.now_s()
         for transport in list(self.transports):
-            if self._keeps_alive and not transport.opening:
+            if self._sends_keepalives and not transport.opening:
                 transport.link.connection.send_ping(0)
                 self.mark(transport)
             timer = transport.link.connection.get_timer()

@@ -30,7 +30,7 @@ class Tickets:
             del self._tickets[next(iter(self._tickets))]
         self._tickets[ticket.ticket] = ticket
 
-    def take(self, label: bytes) -> SessionTicket | None:
+    def pop(self, label: bytes) -> SessionTicket | None:
         """Remove and return the ticket that a client presents, or return None if it is unknown."""
         found = self._tickets.pop(label, None)
         if found is None:

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.protocols.quic_transport")
 
-HELD_MESSAGES_MAX: Final = 256
+BUFFERED_MESSAGES_MAX: Final = 256
 """How many out-of-band messages are buffered while reading is paused. Further ones are dropped."""
 
 
@@ -47,7 +47,7 @@ class QuicTransport(DatagramTransport):
         ids: The connection IDs under which the port has registered this transport.
     """
 
-    __slots__ = ("_certificate", "_early", "_held", "_paused", "ids", "link", "opening")
+    __slots__ = ("_buffered", "_certificate", "_early", "_paused", "ids", "link", "opening")
     _port: QuicPort
     joins_writes = False  # One write per reactor iteration is cheaper, so let the outbox join them.
     unsent = property(lambda self: self.link.connection.queued_bytes(), doc="The number of unacknowledged bytes.")
@@ -59,7 +59,7 @@ class QuicTransport(DatagramTransport):
         self.opening = True
         """Whether the QUIC handshake is still in progress."""
         self._paused = False
-        self._held: list[bytes | Message] = []
+        self._buffered: list[bytes | Message] = []
         self._early: bytes | None = b""
         """Undelivered 0-RTT data, or None once the hello has been delivered."""
         self._certificate: Any = None  # An OpenSSL X509 object.
@@ -82,18 +82,18 @@ class QuicTransport(DatagramTransport):
 
     def received(self, data: bytes) -> None:
         """Handle data from the session's stream."""
-        if not self.opening and not self._paused and not self._held:
+        if not self.opening and not self._paused and not self._buffered:
             # Fast path.
             if self.protocol is not None and not self.link.connection.over:
                 self.protocol.dataReceived(data)
             return
-        self._held.append(data)
+        self._buffered.append(data)
         if self.opening and self._early is not None:
             self._early += data
             size = first_frame_bytes(self._early)
             if 0 < size <= len(self._early):
                 hello, rest, self._early = self._early[:size], self._early[size:], None
-                self._held = [rest] if rest else []
+                self._buffered = [rest] if rest else []
                 if self.protocol is not None:
                     self.protocol.dataReceived(hello)
 
@@ -101,9 +101,9 @@ class QuicTransport(DatagramTransport):
         """Handle an out-of-band message. It is ignored during the handshake, because it could be a replay."""
         if self.opening:
             return
-        if self._paused or self._held:
-            if len(self._held) < HELD_MESSAGES_MAX:
-                self._held.append(message)
+        if self._paused or self._buffered:
+            if len(self._buffered) < BUFFERED_MESSAGES_MAX:
+                self._buffered.append(message)
             else:
                 self._port.dropped += 1
         elif type(self.protocol) is StreamProtocol:
@@ -117,7 +117,7 @@ class QuicTransport(DatagramTransport):
             self._certificate = client_certificate(self.link.connection)
         except CertificateRejected as refused:
             self.link.connection.close(refused.code, CRYPTO_FRAME, str(refused))
-            self._held = []
+            self._buffered = []
         self.link.connection.slim()
         self._port.confirmed(self, resumed, early)
         if not self._paused and not self.link.connection.over:
@@ -127,9 +127,9 @@ class QuicTransport(DatagramTransport):
         """Handle the end of the QUIC connection."""
         self.lost(DONE if clean else Failure(error.ConnectionLost(reason)))
 
-    def named(self, connection_id: bytes, yes: bool) -> None:
-        """Register a connection ID that the client may use, or retire it if ``yes`` is false."""
-        self._port.name(self, connection_id, yes)
+    def named(self, connection_id: bytes, active: bool) -> None:
+        """Register a connection ID that the client may use, or retire it if ``active`` is false."""
+        self._port.name(self, connection_id, active)
 
     # --- the port ---------------------------------------------------------------------------------------------------
 
@@ -145,11 +145,11 @@ class QuicTransport(DatagramTransport):
 
     def lost(self, reason: Failure) -> None:
         port = self._port
-        if not port.forget(self):
+        if not port.remove(self):
             return
         self._closing = True
         port.dropped += self.link.dropped
-        self._held = []
+        self._buffered = []
         self._notify_lost(reason, log, "QUIC connection")
 
     # --- StreamTransport --------------------------------------------------------------------------------------------
@@ -195,8 +195,8 @@ class QuicTransport(DatagramTransport):
         self._paused = False
         if self.opening:
             return
-        while self._held and not self._paused and self.protocol is not None:
-            each = self._held.pop(0)
+        while self._buffered and not self._paused and self.protocol is not None:
+            each = self._buffered.pop(0)
             if isinstance(each, bytes):
                 self.protocol.dataReceived(each)
             elif type(self.protocol) is StreamProtocol:

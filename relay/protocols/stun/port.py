@@ -17,7 +17,7 @@ from zope.interface import implementer
 from relay.dialects.majula.address_echo import reflected
 from relay.dialects.registry import SIGNALING
 from relay.nat.ice.binding import AMPLIFICATION_MAX, AlternateAddresses, answer_at
-from relay.nat.ice.stun import Place, is_stun, plain
+from relay.nat.ice.stun import HostPort, is_stun, plain
 from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.datagram.sockets import Address, Batch
 from relay.protocols.detection import ProtocolDetectorFactory
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from relay.nat.ice.turn.allocation import Allocation
 
 BINDING_REQUEST: Final = b"\x00\x01"
-ANYWHERE: Final = ("0.0.0.0", "::")
+WILDCARD_HOSTS: Final = ("0.0.0.0", "::")
 
 
 class StunPort(DatagramPort):
@@ -43,24 +43,28 @@ class StunPort(DatagramPort):
         """Handle a batch of STUN messages and TURN channel data."""
         allocations, listener_context = self.allocations, self.factory.listener_context
         runs: dict[Allocation, list[bytes]] = {}
-        for datagram, place in batch:
+        for datagram, address in batch:
             # Fast path: TURN channel data.
-            if len(datagram) >= 4 and 0x40 <= datagram[0] < 0x80 and (allocation := allocations.get(place)) is not None:
+            if (
+                len(datagram) >= 4
+                and 0x40 <= datagram[0] < 0x80
+                and (allocation := allocations.get(address)) is not None
+            ):
                 runs.setdefault(allocation, []).append(datagram)
             elif datagram.startswith(b"{") and SIGNALING in listener_context.listener.protocols:
-                self._reflect(datagram, place)
-            elif not is_stun(datagram) or not (place in allocations or self._admits(place)):
+                self._reflect(datagram, address)
+            elif not is_stun(datagram) or not (address in allocations or self._admits(address)):
                 self.ignored += 1
             elif datagram.startswith(BINDING_REQUEST):
-                self._answer(datagram, place)
+                self._answer(datagram, address)
             elif (turn := listener_context.turn()) is not None:
-                turn.receive(self, datagram, place)
+                turn.receive(self, datagram, address)
             else:
                 self.ignored += 1
         for allocation, run in runs.items():
             allocation.channel_data(run)
 
-    def claims(self, datagram: bytes, place: Address) -> bool:
+    def claims(self, datagram: bytes, address: Address) -> bool:
         """Return whether a datagram is a STUN message or TURN channel data.
 
         This is used when the UDP socket is shared with other transports, such as QUIC.
@@ -68,47 +72,47 @@ class StunPort(DatagramPort):
         STUN messages are recognized by their magic cookie. Channel data resembles QUIC, so it is claimed only if the
         sender has a TURN allocation.
         """
-        return is_stun(datagram) or (0x40 <= datagram[0] < 0x80 and place in self.allocations)
+        return is_stun(datagram) or (0x40 <= datagram[0] < 0x80 and address in self.allocations)
 
-    def send(self, datagrams: Sequence[bytes], place: Address) -> None:
+    def send(self, datagrams: Sequence[bytes], address: Address) -> None:
         """Send datagrams, or drop them if the socket is closed."""
         if self._socket is not None:
-            self._socket.send(datagrams, place)
+            self._socket.send(datagrams, address)
 
     def released(self) -> None:
         """Close the port if it is stopping and its last TURN allocation has been released."""
         if self.closing and not self.allocations:
             self.soon(self._close)
 
-    def _admits(self, place: Address) -> bool:
+    def _admits(self, address: Address) -> bool:
         listener_context = self.factory.listener_context
-        return not self.closing and not listener_context.gate.admit(plain(place)[0], listener_context.name)
+        return not self.closing and not listener_context.gate.admit(plain(address)[0], listener_context.name)
 
-    def _answer(self, datagram: bytes, place: Address) -> None:
+    def _answer(self, datagram: bytes, address: Address) -> None:
         ports = {
-            each.place: each
+            each.local_address: each
             for each in self.factory.listener_context.demuxes.ports("stun")
             if isinstance(each, StunPort)
         }
-        reply = answer_at(datagram, place[:2], _corners(self.place, ports) if len(ports) >= 4 else None)
+        reply = answer_at(datagram, address[:2], _corners(self.local_address, ports) if len(ports) >= 4 else None)
         if reply is None:
             self.ignored += 1
         else:
-            (self if reply.origin is None else ports[reply.origin]).send([reply.datagram], (*reply.to, *place[2:]))
+            (self if reply.origin is None else ports[reply.origin]).send([reply.datagram], (*reply.to, *address[2:]))
 
-    def _reflect(self, datagram: bytes, place: Address) -> None:
+    def _reflect(self, datagram: bytes, address: Address) -> None:
         """Answer an address query from a client of the Majula protocol.
 
         The source address may be forged in order to direct large responses at a victim. The size of the response is
         therefore limited, unless the address is a loopback address or already has a connection to this node.
         """
-        host, port = plain(place)
+        host, port = plain(address)
         known = is_loopback(host) or self.factory.listener_context.addresses.of(host)
         reply = reflected(datagram, host, port, None if known else AMPLIFICATION_MAX * len(datagram))
-        if reply is None or not self._admits(place):
+        if reply is None or not self._admits(address):
             self.ignored += 1
         else:
-            self.send([reply], place)
+            self.send([reply], address)
 
     def _busy(self) -> bool:
         return bool(self.allocations)
@@ -117,7 +121,7 @@ class StunPort(DatagramPort):
         """Do nothing, because the port has no timers."""
 
 
-def _corners(own: Place, ports: dict[Place, StunPort]) -> AlternateAddresses | None:
+def _corners(own: HostPort, ports: dict[HostPort, StunPort]) -> AlternateAddresses | None:
     """Return the RFC 5780 alternate address for ``own``.
 
     This needs four STUN sockets, one for each combination of two IP addresses and two port numbers. Return None if any
@@ -125,7 +129,7 @@ def _corners(own: Place, ports: dict[Place, StunPort]) -> AlternateAddresses | N
     """
     for host, port in ports:
         if host != own[0] and port != own[1] and (":" in host) == (":" in own[0]):
-            if (host, own[1]) in ports and (own[0], port) in ports and {host, own[0]}.isdisjoint(ANYWHERE):
+            if (host, own[1]) in ports and (own[0], port) in ports and {host, own[0]}.isdisjoint(WILDCARD_HOSTS):
                 return AlternateAddresses(own, (host, port))
     return None
 

@@ -42,11 +42,11 @@ class StunStream(SetupProtocol):
             end = at + (4 + size + -size % 4 if channel else stun.HEADER.size + size)
             if end > len(data):
                 break
-            self._take(data[at:end], channel)
+            self._handle_message(data[at:end], channel)
             at = end
         self.data = b"" if self.closing else data[at:]
 
-    def send(self, datagrams: Sequence[bytes], place: object) -> None:
+    def send(self, datagrams: Sequence[bytes], address: object) -> None:
         """Send datagrams, or drop them if the send buffer is full."""
         if not self._full and self.transport is not None:
             self.transport.write(b"".join(datagrams))
@@ -57,7 +57,7 @@ class StunStream(SetupProtocol):
             self.arrival.arrived()
             self.arrival.expect(self.transport)
 
-    def _take(self, message: bytes, channel: bool) -> None:
+    def _handle_message(self, message: bytes, channel: bool) -> None:
         allocation, turn = self.allocations.get(self._client), self.arrival.listener_context.turn()
         if channel and allocation is not None:
             allocation.channel_data([message])

@@ -35,9 +35,9 @@ class _Port(DatagramSender):
 
     __slots__ = ("socket",)
 
-    def __init__(self, made: socket.socket) -> None:
-        super().__init__(made)
-        self.socket = made
+    def __init__(self, sock: socket.socket) -> None:
+        super().__init__(sock)
+        self.socket = sock
 
 
 @implementer(IReadDescriptor)
@@ -64,18 +64,18 @@ class RelayPortPool:
         first = secrets.randbelow(len(ports) or 1)
         for index in range(min(len(ports), TRIES_MAX)):
             port = ports[(first + index) % len(ports)]
-            made: list[socket.socket] = []
+            sockets: list[socket.socket] = []
             try:
                 for each in range(port, port + count):
-                    made.append(_socket(host))
-                    made[-1].bind((host, each))
+                    sockets.append(_socket(host))
+                    sockets[-1].bind((host, each))
             except OSError as error:
-                for opened in made:
+                for opened in sockets:
                     opened.close()
                 if error.errno != errno.EADDRINUSE:
                     break
             else:
-                return [(_Port(opened), port + at) for at, opened in enumerate(made)]
+                return [(_Port(opened), port + at) for at, opened in enumerate(sockets)]
         return []
 
     def serve(self, relay: RelayedPort, allocation: Allocation) -> None:
@@ -84,10 +84,10 @@ class RelayPortPool:
 
     def close(self, relay: RelayedPort) -> None:
         """Close a port."""
-        made = cast(_Port, relay).socket
-        if made in self._selector.get_map():
-            self._selector.unregister(made)
-        made.close()
+        sock = cast(_Port, relay).socket
+        if sock in self._selector.get_map():
+            self._selector.unregister(sock)
+        sock.close()
 
     def is_own(self, host: str) -> bool:
         """Return whether ``host`` is an address of this machine."""
@@ -125,7 +125,7 @@ class RelayPortPool:
         try:
             for allocation, batch in batches.items():
                 six = batch and len(batch[0][1]) > 2
-                allocation.from_peers([(data, place[:2]) for data, place in batch] if six else batch)
+                allocation.from_peers([(data, address[:2]) for data, address in batch] if six else batch)
         except Exception:  # noqa: BLE001 - otherwise the reactor would stop reading all ports
             log.failure("unexpected error while relaying datagrams")
 
@@ -147,6 +147,6 @@ def is_own(host: str) -> bool:
 
 
 def _socket(host: str) -> socket.socket:
-    made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
-    made.setblocking(False)
-    return made
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
+    sock.setblocking(False)
+    return sock

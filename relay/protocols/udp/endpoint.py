@@ -17,9 +17,9 @@ class UdpEndpoint(DatagramEndpoint):
     """Listens for relay's own protocol over UDP."""
 
     def __init__(
-        self, reactor: Any, settings: Udp, address: str, reuse_port: bool, given: socket | None = None
+        self, reactor: Any, settings: Udp, address: str, reuse_port: bool, inherited: socket | None = None
     ) -> None:
-        super().__init__(reactor, address, reuse_port, given)
+        super().__init__(reactor, address, reuse_port, inherited)
         self._settings = settings
 
     def build_port(self, factory: ProtocolDetectorFactory) -> UdpPort:

@@ -53,13 +53,13 @@ class UdpAcceptor:
     def __len__(self) -> int:
         return len(self._known)
 
-    def receive(self, datagram: bytes, place: Address, now: float) -> bool:
+    def receive(self, datagram: bytes, address: Address, now: float) -> bool:
         """Handle a handshake datagram. Return False if it was ignored."""
         if datagram[0] == packets.HELLO:
-            return self._hello(datagram, place, now)
-        return datagram[0] == packets.FINISH and self._finish(datagram, place, now)
+            return self._hello(datagram, address, now)
+        return datagram[0] == packets.FINISH and self._finish(datagram, address, now)
 
-    def forget(self, transport: UdpTransport) -> None:
+    def remove(self, transport: UdpTransport) -> None:
         """Remove a closed connection."""
         del self._known[transport.opening]
         if transport.handshake is not None:
@@ -68,28 +68,28 @@ class UdpAcceptor:
             if transport.arrival is not None:
                 transport.arrival.arrived()
 
-    def _hello(self, datagram: bytes, place: Address, now: float) -> bool:
+    def _hello(self, datagram: bytes, address: Address, now: float) -> bool:
         try:
             hello = packets.decode_hello(datagram)
         except RemoteProtocolError:
             return False
         send = self._port.send
-        known = self._known.get((place, hello.nonce))
+        known = self._known.get((address, hello.nonce))
         if known is not None:
-            send([known.accepted], place)
+            send([known.accepted], address)
             return True
-        name = repr(place[:2]).encode()
+        name = repr(address[:2]).encode()
         if not self._cookies.good(hello.cookie, name, hello.nonce, now):
-            send([packets.encode_retry(hello.nonce, self._cookies.make(name, hello.nonce, now))], place)
+            send([packets.encode_retry(hello.nonce, self._cookies.make(name, hello.nonce, now))], address)
             return True
-        return self._begin(hello, place)
+        return self._begin(hello, address)
 
-    def _begin(self, hello: packets.Hello, place: Address) -> bool:
+    def _begin(self, hello: packets.Hello, peer_address: Address) -> bool:
         port = self._port
         listener_context = port.factory.listener_context
         if port.closing or (listener_context.identity and not hello.secure and not listener_context.plain):
             return False
-        address = address_of(place)
+        address = address_of(peer_address)
         host = host_of(address)
         if not port.factory.admits(host):  # check first, because the handshake's signatures are expensive
             listener_context.refused += 1
@@ -106,8 +106,8 @@ class UdpAcceptor:
         listener_context.arrive(host)
         overhead = packets.HEAD_BYTES + (OVERHEAD_BYTES if hello.secure else 0)
         link = UdpLink(self._settings.mtu_bytes - overhead, self._settings.window_max)
-        connection, opening = port.named(self._random_bytes(packets.CONNECTION_BYTES)), (place, hello.nonce)
-        transport = UdpTransport(port, connection, link, address, place, opening)
+        connection, opening = port.named(self._random_bytes(packets.CONNECTION_BYTES)), (peer_address, hello.nonce)
+        transport = UdpTransport(port, connection, link, address, peer_address, opening)
         transport.accepted = packets.encode_accept(packets.Accept(hello.nonce, connection, answer))
         port.connections[connection] = self._known[opening] = transport
         arrival = PendingConnection(listener_context, address, host)
@@ -118,16 +118,16 @@ class UdpAcceptor:
             transport.arrival = arrival
             self.in_handshake += 1
             arrival.expect(transport)
-        port.send([transport.accepted], place)
+        port.send([transport.accepted], peer_address)
         return True
 
-    def _finish(self, datagram: bytes, place: Address, now: float) -> bool:
+    def _finish(self, datagram: bytes, address: Address, now: float) -> bool:
         port = self._port
         transport = port.connections.get(datagram[1 : packets.HEAD_BYTES])
         if transport is None:
-            port.gone(datagram, place)
+            port.send_unknown_connection(datagram, address)
             return False
-        if place != transport.place:
+        if address != transport.peer_address:
             return False
         handshake, arrival = transport.handshake, transport.arrival
         if handshake is not None and arrival is not None:

@@ -30,7 +30,7 @@ from relay.wire import udp_packets as packets
 from relay.wire.udp_link import TOKEN_BYTES, is_lost
 
 HELLO: Final = bytes((packets.HELLO, packets.VERSION))
-GIVEN_UP: Final = Failure(error.ConnectionLost("the client does not answer"))
+NO_RESPONSE: Final = Failure(error.ConnectionLost("the client does not answer"))
 
 
 class UdpPort(ConnectionPort[UdpTransport]):
@@ -64,39 +64,39 @@ class UdpPort(ConnectionPort[UdpTransport]):
     def receive(self, batch: Batch) -> None:
         now = self.now_s()
         connections = self.connections
-        for datagram, place in batch:
+        for datagram, address in batch:
             if datagram and datagram[0] == packets.PACKET:
                 transport = connections.get(datagram[1 : packets.HEAD_BYTES])
                 if transport is not None:
-                    self._packet(transport, datagram, place, now)
-                elif len(datagram) < packets.HEAD_BYTES or not self.passed_on(datagram[1], datagram, place):
+                    self._packet(transport, datagram, address, now)
+                elif len(datagram) < packets.HEAD_BYTES or not self.passed_on(datagram[1], datagram, address):
                     self.ignored += 1
-                    self.gone(datagram, place)
+                    self.send_unknown_connection(datagram, address)
             elif is_stun(datagram):
                 # A STUN response starts like a hello, so STUN must be checked first.
-                reply = answer(datagram, place[:2])
+                reply = answer(datagram, address[:2])
                 if reply is None:
                     self.ignored += 1
                 else:
-                    self.send([reply], place)
-            elif not datagram or not self._openings.receive(datagram, place, now):
+                    self.send([reply], address)
+            elif not datagram or not self._openings.receive(datagram, address, now):
                 self.ignored += 1
 
-    def claims(self, datagram: bytes, place: Address) -> bool:
+    def claims(self, datagram: bytes, address: Address) -> bool:
         if datagram[0] in (packets.PACKET, packets.FINISH):
             return datagram[1 : packets.HEAD_BYTES] in self.connections
         return is_stun(datagram) or (datagram.startswith(HELLO) and len(datagram) >= packets.HELLO_BYTES_MIN)
 
-    def _packet(self, transport: UdpTransport, datagram: bytes, place: Address, now: float) -> None:
+    def _packet(self, transport: UdpTransport, datagram: bytes, address: Address, now: float) -> None:
         content = None if transport.protocol is None else transport.open(datagram)
         if content is None:
             self.ignored += 1
             return
-        if place != transport.place:
+        if address != transport.peer_address:
             if not is_newer(transport.link, content):
                 self.ignored += 1
                 return
-            self._move(transport, place, now)
+            self._move(transport, address, now)
         if transport.unproven:
             transport.budget += len(datagram) * AMPLIFICATION_MAX
             if now - transport.challenged_at > transport.link.round_trip.rto_s:
@@ -117,19 +117,19 @@ class UdpPort(ConnectionPort[UdpTransport]):
         else:
             self.mark(transport)
 
-    def _move(self, transport: UdpTransport, place: Address, now: float) -> None:
+    def _move(self, transport: UdpTransport, address: Address, now: float) -> None:
         self.moved += 1
-        transport.place = place
+        transport.peer_address = address
         transport.unproven = True
         transport.budget = 0
         transport.token = self._random_bytes(TOKEN_BYTES)
         transport.challenged_at = now
         transport.link.challenge(transport.token)
 
-    def gone(self, datagram: bytes, place: Address) -> None:
+    def send_unknown_connection(self, datagram: bytes, address: Address) -> None:
         """Notify the sender that its connection does not exist. The reply is shorter than ``datagram``."""
         if len(datagram) > packets.HEAD_BYTES:
-            self.send([bytes((packets.GONE,)) + datagram[1 : packets.HEAD_BYTES]], place)
+            self.send([bytes((packets.GONE,)) + datagram[1 : packets.HEAD_BYTES]], address)
 
     # --- out ----------------------------------------------------------------------------------------------------------
 
@@ -143,7 +143,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
             return
         datagrams = transport.datagrams(now)
         if datagrams:
-            self.send(transport.within_budget(datagrams) if transport.unproven else datagrams, transport.place)
+            self.send(transport.within_budget(datagrams) if transport.unproven else datagrams, transport.peer_address)
         transport.settle()
         timer = link.next_timer()
         if timer is not None:
@@ -154,16 +154,16 @@ class UdpPort(ConnectionPort[UdpTransport]):
         transport.link.timer(now)
         # Everything in flight has a timer, so this is the only place that must check for a dead peer.
         if is_lost(transport.link, now, self._settings.give_up_s):
-            transport.lost(GIVEN_UP)
+            transport.lost(NO_RESPONSE)
         else:
             self._service(transport)
 
-    def forget(self, transport: UdpTransport) -> bool:
+    def remove(self, transport: UdpTransport) -> bool:
         """Remove a connection and notify the client. Return False if it was already removed."""
         if self.connections.pop(transport.connection, None) is None:
             return False
-        self._openings.forget(transport)
-        self.send(transport.end(), transport.place)
+        self._openings.remove(transport)
+        self.send(transport.end(), transport.peer_address)
         if self.closing and not self.connections:
             self._close()
         return True

@@ -37,10 +37,10 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.protocols.udp_transport")
 
-HELD_FRAMES_MAX: Final = 256
+BUFFERED_FRAMES_MAX: Final = 256
 """How many frames are buffered for a connection whose reading is paused."""
-HELD_BYTES_MAX: Final = 262_144
-"""How many bytes are buffered for a connection whose reading is paused. ``HELD_FRAMES_MAX`` also applies."""
+BUFFERED_BYTES_MAX: Final = 262_144
+"""How many bytes are buffered for a connection whose reading is paused. ``BUFFERED_FRAMES_MAX`` also applies."""
 _KINDS_ANSWERING: Final = frozenset((kinds.REPLY, kinds.ERROR))
 
 
@@ -60,24 +60,31 @@ class UdpTransport(DatagramTransport):
     """One connection of a ``UdpPort``.
 
     Attributes:
-        place: The client's current address.
+        peer_address: The client's current address.
         unproven: True until the client answers a challenge sent to that address. Meanwhile, ``budget`` limits how many
             bytes are sent to it.
     """
 
     __slots__ = (
         "_head", "_opener", "_paused", "_paused_bytes", "_rekey_at", "_sealer", "accepted", "arrival", "bufferSize",
-        "challenged_at", "connection", "handshake", "joins_writes", "link", "opening", "place", "token", "unproven",
+        "challenged_at", "connection", "handshake", "joins_writes", "link", "opening", "peer_address", "token",
+        "unproven",
     )  # fmt: skip
     _port: UdpPort
 
     def __init__(
-        self, port: UdpPort, connection: bytes, link: UdpLink, address: IAddress, place: Any, opening: tuple[Any, bytes]
+        self,
+        port: UdpPort,
+        connection: bytes,
+        link: UdpLink,
+        address: IAddress,
+        peer_address: Any,
+        opening: tuple[Any, bytes],
     ) -> None:
         super().__init__(port, address)
         self.connection = connection
         self.link = link
-        self.place = place
+        self.peer_address = peer_address
         self.opening = opening
         """The address and nonce of the client's handshake request (hello).
 
@@ -127,7 +134,7 @@ class UdpTransport(DatagramTransport):
     def full(self) -> bool:
         """Whether reading is paused and the receive buffer is full."""
         return self._paused is not None and (
-            len(self._paused) >= HELD_FRAMES_MAX or self._paused_bytes >= HELD_BYTES_MAX
+            len(self._paused) >= BUFFERED_FRAMES_MAX or self._paused_bytes >= BUFFERED_BYTES_MAX
         )
 
     def deliver(self, content: bytes, now: float) -> None:
@@ -171,7 +178,7 @@ class UdpTransport(DatagramTransport):
         return [self._head + sealed]
 
     def lost(self, reason: Failure) -> None:
-        if self._port.forget(self):
+        if self._port.remove(self):
             self._notify_lost(reason, log, "UDP connection")
 
     # --- StreamTransport ----------------------------------------------------------------------------------------------
@@ -189,12 +196,12 @@ class UdpTransport(DatagramTransport):
                 link.send(data[start:at])
             except FrameTooLarge as too_large:
                 self._port.dropped += not is_loose_frame(data[start:at])  # ``loosely`` counts unreliable frames.
-                instead = instead_of(data[start:at], too_large)
+                instead = replacement_for(data[start:at], too_large)
                 if instead:
                     link.send(instead)
         self._port.mark(self)
-        most = self.bufferSize
-        if not self._full and (link.waiting_bytes > most if most else len(link.in_flight) >= link.window):
+        limit = self.bufferSize
+        if not self._full and (link.waiting_bytes > limit if limit else len(link.in_flight) >= link.window):
             self._buffer_filled()
 
     def loosely(self, frame: bytes, key: str | None) -> bool:
@@ -234,11 +241,11 @@ class UdpTransport(DatagramTransport):
             self._port.soon(self._resume)
 
     def _resume(self) -> None:
-        held, self._paused = self._paused, None
+        buffered, self._paused = self._paused, None
         self._paused_bytes = 0
-        for at, frame in enumerate(held or ()):
+        for at, frame in enumerate(buffered or ()):
             if self._paused is not None:  # The protocol paused reading again.
-                self._paused[:0] = (held or [])[at:]
+                self._paused[:0] = (buffered or [])[at:]
                 self._paused_bytes = sum(map(len, self._paused))
                 return
             if self.protocol is not None:
@@ -253,7 +260,7 @@ def is_newer(link: UdpLink, content: bytes) -> bool:
     return len(content) >= CONTENT.size and CONTENT.unpack_from(content)[0] > link.received.newest
 
 
-def instead_of(frame: bytes, too_large: FrameTooLarge) -> bytes:
+def replacement_for(frame: bytes, too_large: FrameTooLarge) -> bytes:
     """Return the replacement for a frame that is too large, or ``b""`` if it needs none."""
     message = decode_frame(frame)
     if message.kind in _KINDS_ANSWERING and message.seq:

@@ -68,7 +68,7 @@ class Device(Client):
         reader = Reader(data)
         while reader.at < reader.end:
             first = reader.number(1)
-            self.packets.append(packet_in(first, Reader(reader.take(reader.length())), self.level))
+            self.packets.append(packet_in(first, Reader(reader.read_bytes(reader.length())), self.level))
 
 
 def run_randomly(twins: Twins, ann: Client, random: Random) -> None:

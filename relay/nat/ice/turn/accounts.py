@@ -22,7 +22,7 @@ from typing import Final
 from urllib.parse import quote
 
 from relay.config.direct import Turn
-from relay.nat.ice.stun import Place
+from relay.nat.ice.stun import HostPort
 
 REALM: Final = "relay"
 """The realm name in STUN authentication. It is unrelated to relay's realms (tenants).
@@ -60,13 +60,13 @@ def is_current(username: str, now: float) -> bool:
     return expiry.isascii() and expiry.isdecimal() and len(expiry) < 20 and int(expiry) >= now
 
 
-def nonce_for(secret: bytes, client: Place, until: int) -> str:
+def nonce_for(secret: bytes, client: HostPort, until: int) -> str:
     """Return a nonce that is bound to the client's address and expires at ``until``."""
     stamp = f"{until:08x}"
     return stamp + hmac.digest(secret, f"nonce {stamp} {client[0]} {client[1]}".encode(), "sha256")[:8].hex()
 
 
-def is_fresh(secret: bytes, client: Place, nonce: str, now: float) -> bool:
+def is_fresh(secret: bytes, client: HostPort, nonce: str, now: float) -> bool:
     """Return whether ``nonce`` was issued to this client and has not expired."""
     try:
         until = int(nonce[:8], 16)
@@ -113,7 +113,7 @@ class Account(Quota):
         self.left = 0
         self._accounts = accounts
 
-    def pay(self, size: int) -> bool:
+    def charge(self, size: int) -> bool:
         """Charge a packet to the user's and the realm's quotas.
 
         If either quota is too low, return False and charge nothing.
@@ -145,7 +145,7 @@ class Accounts:
         self._users: dict[str, Account] = {}
         self._realms: dict[str, Quota] = {}
 
-    def take(self, username: str) -> Account | None:
+    def acquire(self, username: str) -> Account | None:
         """Count a new allocation against the quotas, and return the user's account.
 
         Return None if the user or the realm already has the maximum number of allocations.
@@ -164,7 +164,7 @@ class Accounts:
         realm.allocations += 1
         return account
 
-    def give_back(self, account: Account) -> None:
+    def release(self, account: Account) -> None:
         """Release one allocation."""
         account.allocations -= 1
         account.realm.allocations -= 1

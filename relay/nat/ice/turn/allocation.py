@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
 from relay.nat.ice import stun
-from relay.nat.ice.stun import Place, StunMessage
+from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn.accounts import Account
 from relay.nat.ice.turn.peer_policy import Verdict
 
@@ -43,7 +43,7 @@ class ClientTransport(Protocol):
     allocations: dict[Any, Allocation]
     padded: bool
 
-    def send(self, datagrams: Sequence[bytes], place: Any) -> None:
+    def send(self, datagrams: Sequence[bytes], address: Any) -> None:
         """Send datagrams to a client, dropping those that cannot be sent."""
 
     def released(self) -> None:
@@ -53,7 +53,7 @@ class ClientTransport(Protocol):
 class RelayedPort(Protocol):
     """The UDP socket through which an allocation exchanges data with peers."""
 
-    def send(self, datagrams: Sequence[bytes], place: Place) -> None:
+    def send(self, datagrams: Sequence[bytes], address: HostPort) -> None:
         """Send datagrams to a peer, dropping those that cannot be sent."""
 
 
@@ -63,7 +63,7 @@ class RelayState:
     __slots__ = ("by_relayed", "bytes", "dropped", "packets")
 
     def __init__(self) -> None:
-        self.by_relayed: dict[Place, Allocation] = {}
+        self.by_relayed: dict[HostPort, Allocation] = {}
         self.packets = 0
         self.bytes = 0
         self.dropped = 0
@@ -77,7 +77,7 @@ class ChannelBinding:
 
     __slots__ = ("leaves", "number", "peer", "until")
 
-    def __init__(self, number: int, peer: Place, leaves: bool, until: float) -> None:
+    def __init__(self, number: int, peer: HostPort, leaves: bool, until: float) -> None:
         self.number = number
         self.peer = peer
         self.leaves = leaves
@@ -91,13 +91,25 @@ class Allocation:
         until: When the allocation expires unless it is refreshed.
         ends: When the allocation expires regardless of refreshes.
         due: The earliest time at which the allocation or any of its permissions or channels can expire.
-        made: The transaction ID of the Allocate request and the response to it. If the client retransmits the request,
-            it gets the same response.
+        allocate_reply: The transaction ID of the Allocate request and the response to it. If the client retransmits the
+            request, it gets the same response.
     """
 
     __slots__ = (
-        "account", "by_peer", "channels", "client", "due", "ends", "made", "permissions", "relay", "relayed", "traffic",
-        "until", "username", "wire",
+        "account",
+        "allocate_reply",
+        "by_peer",
+        "channels",
+        "client",
+        "due",
+        "ends",
+        "permissions",
+        "relay",
+        "relayed",
+        "traffic",
+        "until",
+        "username",
+        "wire",
     )  # fmt: skip
 
     def __init__(
@@ -105,7 +117,7 @@ class Allocation:
         wire: ClientTransport,
         client: Any,
         relay: RelayedPort,
-        relayed: Place,
+        relayed: HostPort,
         username: str,
         account: Account,
         traffic: RelayState,
@@ -118,10 +130,10 @@ class Allocation:
         self.account = account
         self.traffic = traffic
         self.until = self.ends = self.due = 0.0
-        self.made = b"", b""
+        self.allocate_reply = b"", b""
         self.permissions: dict[str, tuple[float, Verdict]] = {}
         self.channels: dict[int, ChannelBinding] = {}
-        self.by_peer: dict[Place, ChannelBinding] = {}
+        self.by_peer: dict[HostPort, ChannelBinding] = {}
 
     def channel_data(self, datagrams: Sequence[bytes]) -> None:
         """Forward a client's ChannelData messages to their peers.
@@ -144,7 +156,7 @@ class Allocation:
         if last is not None:
             self.to_peer(run, last.peer, last.leaves)
 
-    def to_peer(self, run: list[bytes], peer: Place, leaves: bool) -> None:
+    def to_peer(self, run: list[bytes], peer: HostPort, leaves: bool) -> None:
         """Relay datagrams to a permitted peer, subject to the quotas.
 
         ``leaves`` is False if the peer is another allocation on this node, to which the datagrams are passed directly.
@@ -155,7 +167,7 @@ class Allocation:
         if account.left >= size + HEAD_BYTES * len(run):
             account.left -= size + HEAD_BYTES * len(run)
         else:
-            run = [data for data in run if account.pay(len(data) + HEAD_BYTES)]
+            run = [data for data in run if account.charge(len(data) + HEAD_BYTES)]
             size = sum(map(len, run))
         if leaves:
             self.relay.send(run, peer)
@@ -167,7 +179,7 @@ class Allocation:
         traffic.packets += len(run)
         traffic.bytes += size
 
-    def from_peers(self, batch: Sequence[tuple[bytes, Place]]) -> None:
+    def from_peers(self, batch: Sequence[tuple[bytes, HostPort]]) -> None:
         """Forward datagrams from the relayed port to the client."""
         account, traffic, wire = self.account, self.traffic, self.wire
         out: list[bytes] = []
@@ -176,7 +188,7 @@ class Allocation:
             if peer[0] not in self.permissions or size > DATA_BYTES_MAX:
                 traffic.dropped += 1
                 continue
-            if not account.pay(size + HEAD_BYTES):
+            if not account.charge(size + HEAD_BYTES):
                 continue
             channel = self.by_peer.get(peer)
             if channel is None:

@@ -20,7 +20,7 @@ from relay.config.direct import Turn
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import stun
 from relay.nat.ice.binding import AMPLIFICATION_MAX
-from relay.nat.ice.stun import Place, StunMessage
+from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn import accounts as accounts
 from relay.nat.ice.turn.allocation import Allocation, ChannelBinding, ClientTransport, RelayedPort, RelayState
 from relay.nat.ice.turn.peer_policy import PeerPolicy, Verdict
@@ -86,7 +86,7 @@ class TurnServer:
         self,
         config: Turn,
         secret: bytes,
-        machine: RelayAllocator,
+        allocator: RelayAllocator,
         clock: Callable[[], float],
         wall: Callable[[], float],
         on_quota: Callable[[str], None] = lambda username: None,
@@ -97,11 +97,11 @@ class TurnServer:
         self._on_quota = on_quota
         self._config = config
         self._secret = secret
-        self._allocator = machine
+        self._allocator = allocator
         self._clock = clock
         self._wall = wall
-        self._peers = PeerPolicy(config, machine.is_own, machine.own_ports)
-        self._reserved: dict[bytes, tuple[RelayedPort, Place, accounts.Account, float]] = {}
+        self._peers = PeerPolicy(config, allocator.is_own, allocator.own_ports)
+        self._reserved: dict[bytes, tuple[RelayedPort, HostPort, accounts.Account, float]] = {}
         self._methods = {
             stun.REFRESH: self._refresh,
             stun.CREATE_PERMISSION: self._permit,
@@ -151,14 +151,14 @@ class TurnServer:
         for token in [token for token, (*_, until) in self._reserved.items() if until <= now]:
             relay, _, account, _ = self._reserved.pop(token)
             self._allocator.close(relay)
-            self.accounts.give_back(account)
+            self.accounts.release(account)
         self.accounts.sweep()
 
     def release(self, allocation: Allocation) -> None:
         """Delete an allocation and close its port."""
         del self.traffic.by_relayed[allocation.relayed], allocation.wire.allocations[allocation.client]
         self._allocator.close(allocation.relay)
-        self.accounts.give_back(allocation.account)
+        self.accounts.release(allocation.account)
         allocation.wire.released()
 
     def stop(self) -> None:
@@ -168,7 +168,7 @@ class TurnServer:
         while self._reserved:
             self._allocator.close(self._reserved.popitem()[1][0])
 
-    def _key(self, datagram: bytes, request: StunMessage, client: Place, allocation: Allocation | None) -> bytes:
+    def _key(self, datagram: bytes, request: StunMessage, client: HostPort, allocation: Allocation | None) -> bytes:
         """Authenticate a request and return the user's key (RFC 8489 section 9.2.4)."""
         if not request.signed:
             raise _Refusal(401)
@@ -176,14 +176,14 @@ class TurnServer:
         if username is None or realm is None or nonce is None:
             raise _Refusal(400)
         key, now = accounts.key_of(self._secret, username), self._wall()
-        kept_up = allocation is not None and allocation.username == username
-        if not stun.is_signed(datagram, request, key) or not (kept_up or accounts.is_current(username, now)):
+        owns_allocation = allocation is not None and allocation.username == username
+        if not stun.is_signed(datagram, request, key) or not (owns_allocation or accounts.is_current(username, now)):
             raise _Refusal(401)
         if not accounts.is_fresh(self._secret, client, nonce, now):
             raise _Refusal(438)
         return key
 
-    def _error(self, request: StunMessage, code: int, client: Place, key: bytes) -> bytes:
+    def _error(self, request: StunMessage, code: int, client: HostPort, key: bytes) -> bytes:
         self.refused[code] += 1
         result: Attributes = {stun.ERROR_CODE: (code, REASONS[code])}
         if code in (401, 438):
@@ -201,8 +201,12 @@ class TurnServer:
         allocation = wire.allocations.get(client)
         if request.method == stun.ALLOCATE and allocation is None:
             return self._allocate(wire, client, request, key)
-        if allocation is not None and request.method == stun.ALLOCATE and request.transaction == allocation.made[0]:
-            return allocation.made[1]
+        if (
+            allocation is not None
+            and request.method == stun.ALLOCATE
+            and request.transaction == allocation.allocate_reply[0]
+        ):
+            return allocation.allocate_reply[1]
         if allocation is None or request.method == stun.ALLOCATE:
             raise _Refusal(437)
         if allocation.username != request.attributes[stun.USERNAME]:
@@ -235,10 +239,10 @@ class TurnServer:
         response = stun.reply(
             request, result | self._refresh(allocation, {stun.LIFETIME: requested.get(stun.LIFETIME) or 1}), key
         )
-        allocation.made = request.transaction, response
+        allocation.allocate_reply = request.transaction, response
         return response
 
-    def _ports(self, requested: Attributes) -> list[tuple[RelayedPort, Place, accounts.Account]]:
+    def _ports(self, requested: Attributes) -> list[tuple[RelayedPort, HostPort, accounts.Account]]:
         """Open a relayed port, and also the next port if the client asked to reserve it.
 
         Each port counts against the quotas.
@@ -251,18 +255,18 @@ class TurnServer:
         count = 2 if requested.get(stun.EVEN_PORT, 0) & RESERVE else 1
         if len(self.traffic.by_relayed) + len(self._reserved) + count > config.allocations_max:
             raise _Refusal(508)
-        taken = [each for _ in range(count) if (each := self.accounts.take(requested[stun.USERNAME])) is not None]
+        acquired = [each for _ in range(count) if (each := self.accounts.acquire(requested[stun.USERNAME])) is not None]
         step = 2 if stun.EVEN_PORT in requested else 1
         ports = range(config.port_min + config.port_min % step, config.port_max + 2 - count, step)
-        opened = self._allocator.open(host, ports, count) if len(taken) == count else []
+        opened = self._allocator.open(host, ports, count) if len(acquired) == count else []
         if not opened:
-            for each in taken:
-                self.accounts.give_back(each)
-            if len(taken) < count:
+            for each in acquired:
+                self.accounts.release(each)
+            if len(acquired) < count:
                 self._on_quota(requested[stun.USERNAME])
-            raise _Refusal(508 if len(taken) == count else 486)
+            raise _Refusal(508 if len(acquired) == count else 486)
         named = stun.written(host if six else config.public_address or host)
-        return [(relay, (named, port), account) for (relay, port), account in zip(opened, taken, strict=True)]
+        return [(relay, (named, port), account) for (relay, port), account in zip(opened, acquired, strict=True)]
 
     def _refresh(self, allocation: Allocation, requested: Attributes) -> Attributes:
         now, lifetime = self._clock(), requested.get(stun.LIFETIME, LIFETIME_S)

@@ -1,6 +1,6 @@
 """The base class for drivers that keep an external proxy (HAProxy or nginx) in sync with the routing table.
 
-    table, backend states ──▶ DriverConfig ──▶ apply, one at a time ──fails──▶ ``error``; retry after ``AGAIN_S``
+    table, backend states ──▶ DriverConfig ──▶ apply, one at a time ──fails──▶ ``error``; retry after ``RETRY_S``
 
 The external proxy cannot handle every route itself. It passes a request on to relay's built-in proxy in these cases:
 
@@ -33,14 +33,14 @@ from relay.nat.proxy.acme import CHALLENGES
 from relay.nat.proxy.connectors import MAJULA_NODE, PROCEDURE, TUNNEL, UNIX
 from relay.nat.proxy.proxy import Proxy
 from relay.nat.proxy.routes import patterns_of, rank_of
-from relay.nat.proxy.validation import place_of
+from relay.nat.proxy.validation import host_and_path_of
 
 log = Logger(namespace="relay.proxy")
 
-AGAIN_S: Final = 3.0
+RETRY_S: Final = 3.0
 PROGRAM_S: Final = 30.0
 """How long the external proxy may take to start, check its configuration, answer a command or exit."""
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 STRIP_SEGMENTS_MAX: Final = 8
 NODE: Final = ""
 """The pool name that refers to the node's built-in proxy."""
@@ -117,24 +117,24 @@ class ExternalProxyDriver:
     policies: tuple[config.Policy, ...] = ()
     """The balancing policies that the program supports."""
 
-    def __init__(self, reactor: Any, proxy: Proxy, folder: Path, node: Callable[[], str]) -> None:
+    def __init__(self, reactor: Any, proxy: Proxy, directory: Path, node: Callable[[], str]) -> None:
         self.error = ""
         self._reactor = reactor
         self._proxy = proxy
         self._options = proxy.options.outside
-        self._folder = folder
+        self._directory = directory
         self._node = node
         self._program: child_process.ChildProcess | None = None
         self._file = self._options.program or self.name
         self._due = self._working = self._stopped = False
-        self._again = 0.0
+        self._retry_at = 0.0
         self._waiting: list[Deferred[None]] = []
 
     def problems(self, table: config.Table) -> Iterator[str]:
         """Yield an error message for each route that this driver cannot serve."""
         pools = {each.name: each for each in table.pools}
         for index, route in enumerate(table.routes):
-            if not self._node() and not self._takes(route, pools[route.pool]):
+            if not self._node() and not self._can_serve(route, pools[route.pool]):
                 yield (
                     f"routes[{index}]: {self.name} has to pass this route to the node: add a listener with the "
                     "protocol proxy, without tls, and with 127.0.0.1 in proxies.trusted"
@@ -147,7 +147,7 @@ class ExternalProxyDriver:
 
     def tick(self) -> None:
         """Retry a failed update when it is due."""
-        if self.error and not self._working and self._reactor.seconds() >= self._again:
+        if self.error and not self._working and self._reactor.seconds() >= self._retry_at:
             self._changed()
 
     def settled(self) -> Deferred[None]:
@@ -178,14 +178,14 @@ class ExternalProxyDriver:
         Raises ``DriverFailed`` if it fails.
         """
         ended = await child_process.run(self._reactor, [self._file, *arguments], PROGRAM_S)
-        if not ended.good:
-            raise DriverFailed(ended.said)
+        if not ended.succeeded:
+            raise DriverFailed(ended.output)
 
     async def _launch(self, arguments: Sequence[str], ready: Callable[[], Awaitable[bool]]) -> None:
         """Start the program as a server and wait until it is ready. Raises ``DriverFailed``."""
         # setpriv makes it exit if the node is killed, which frees the port for the next node.
-        bound = ["setpriv", "--pdeathsig", "TERM"] if child_process.found("setpriv") else []
-        command = [*bound, child_process.found(self._file) or self._file, *arguments]
+        bound = ["setpriv", "--pdeathsig", "TERM"] if child_process.find_executable("setpriv") else []
+        command = [*bound, child_process.find_executable(self._file) or self._file, *arguments]
         program = self._program = child_process.start(self._reactor, command)
         program.ended.addCallback(self._ended, program)
         await self._until(ready)
@@ -197,20 +197,20 @@ class ExternalProxyDriver:
                 raise DriverFailed(self.error)
             if self._reactor.seconds() > end:
                 raise DriverFailed(f"it is not ready after {PROGRAM_S:g} s")
-            await deferLater(self._reactor, LOOK_S)
+            await deferLater(self._reactor, POLL_S)
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
     def _ended(self, ended: child_process.ProcessResult, program: child_process.ChildProcess) -> None:
         if program is self._program:
             self._program = None
-            self._fail(f"it has ended: {ended.said}")
+            self._fail(f"it has ended: {ended.output}")
 
     def _fail(self, error: str) -> None:
         if error != self.error:
             log.error("{name} is out of sync with the proxy's table: {error}", name=self.name, error=error)
         self.error = error
-        self._again = self._reactor.seconds() + AGAIN_S
+        self._retry_at = self._reactor.seconds() + RETRY_S
 
     def _changed(self) -> None:
         self._due = True
@@ -238,7 +238,7 @@ class ExternalProxyDriver:
             for each in waiting:
                 each.callback(None)
 
-    def _takes(self, route: config.Route, pool: config.Pool) -> bool:
+    def _can_serve(self, route: config.Route, pool: config.Pool) -> bool:
         if route.allow or route.deny or route.https_only or pool.policy not in self.policies:
             return False
         if route.strip_prefix and route.path.count("/") > STRIP_SEGMENTS_MAX:
@@ -253,14 +253,18 @@ class ExternalProxyDriver:
         offered = [each.route for each in proxy.offers.values() if each.route is not None]
         offered = [each for each in offered if each.host[:1] in ("", "*") or hosts & set(patterns_of(each.host))]
         rules = [] if proxy.options.acme is None else [Rule("", CHALLENGES.rstrip("/"), NODE)]
-        ranked = [(each, self._takes(each, pools[each.pool])) for each in proxy.table.routes]
+        ranked = [(each, self._can_serve(each, pools[each.pool])) for each in proxy.table.routes]
         ranked += [(each, False) for each in offered]
-        for route, taken in sorted(ranked, key=lambda each: rank_of(each[0]), reverse=True):
-            rules.append(Rule(*place_of(route), route.pool if taken else NODE, taken and route.strip_prefix))
+        for route, can_serve in sorted(ranked, key=lambda each: rank_of(each[0]), reverse=True):
+            rules.append(
+                Rule(*host_and_path_of(route), route.pool if can_serve else NODE, can_serve and route.strip_prefix)
+            )
         used = sorted({each.pool for each in rules} - {NODE})
         servers = {
             name: tuple(
-                Server(each.mark.decode(), each.way.name, each.way.weight, each.share, each.down, each.draining)
+                Server(
+                    each.sticky_id.decode(), each.target.name, each.target.weight, each.share, each.down, each.draining
+                )
                 for each in proxy.pools[name].backends
             )
             for name in used

@@ -106,8 +106,8 @@ def kind_of(pool: config.Pool) -> PoolConfig:
     """Return the settings that an HAProxy ``backend`` needs to serve ``pool``."""
     balance = BALANCE.get(pool.policy, "roundrobin")
     if pool.policy == "hash":
-        what, _, header = pool.hash_by.partition(":")
-        balance = {"address": "source", "path": "uri path-only", "header": f"hdr({header})"}[what]
+        source, _, header = pool.hash_by.partition(":")
+        balance = {"address": "source", "path": "uri path-only", "header": f"hdr({header})"}[source]
     cookie = pool.cookie if pool.policy == "cookie" else ""
     return PoolConfig(balance, cookie, pool.body_bytes_max, pool.answer_s, pool.silence_s)
 
@@ -122,20 +122,20 @@ class HAProxy(ExternalProxyDriver):
     name = "haproxy"
     policies = get_args(config.Policy)
 
-    def __init__(self, reactor: Any, proxy: Proxy, folder: Path, node: Callable[[], str]) -> None:
-        super().__init__(reactor, proxy, folder, node)
+    def __init__(self, reactor: Any, proxy: Proxy, directory: Path, node: Callable[[], str]) -> None:
+        super().__init__(reactor, proxy, directory, node)
         self._socket = ""
         self._head = ""
         self._kinds: dict[str, PoolConfig] = {}
         self._slots: dict[str, str] = {}
         self._servers: dict[str, dict[str, ServerConfig]] = {}
         self._map: list[str] = []
-        self._untidy = False
+        self._needs_cleanup = False
 
     def tick(self) -> None:
         """Retry failed updates. Also try again to delete the servers that still had connections."""
         super().tick()
-        if self._untidy and not self.error:
+        if self._needs_cleanup and not self.error:
             self._changed()
 
     async def stop(self) -> None:
@@ -176,8 +176,8 @@ class HAProxy(ExternalProxyDriver):
         return True
 
     async def _change(self, plan: DriverConfig) -> None:
-        wanted = {slot: _settings(plan, name) for name, slot in self._slots.items()}
-        for slot, servers in wanted.items():
+        desired = {slot: _settings(plan, name) for name, slot in self._slots.items()}
+        for slot, servers in desired.items():
             # Update ready servers first, so that one is always available.
             for name, setting in sorted(servers.items(), key=lambda each: each[1].state != "ready"):
                 await self._set(slot, name, setting)
@@ -188,14 +188,14 @@ class HAProxy(ExternalProxyDriver):
                 await self._execute(f"add map @{version} {MAP} <<\n{payload}")
             await self._execute(f"commit map @{version} {MAP}")
             self._map = lines
-        self._untidy = False
+        self._needs_cleanup = False
         for slot, servers in self._servers.items():
-            for name in servers.keys() - wanted.get(slot, {}).keys():
+            for name in servers.keys() - desired.get(slot, {}).keys():
                 await self._set(slot, name, servers[name]._replace(state="maint"))
                 if "Server deleted" in await self._query(f"del server {slot}/{name}"):
                     del servers[name]
                 else:
-                    self._untidy = True
+                    self._needs_cleanup = True
 
     async def _set(self, slot: str, name: str, new: ServerConfig) -> None:
         server, old = f"{slot}/{name}", self._servers[slot].get(name)
@@ -241,11 +241,11 @@ class HAProxy(ExternalProxyDriver):
         self._slots = dict(zip(plan.pools, self._kinds, strict=False))
         self._servers = {slot: {} for slot in self._kinds}
         self._servers.update({slot: _settings(plan, name) for name, slot in self._slots.items()})
-        self._map, self._untidy = self._lines(plan), False
+        self._map, self._needs_cleanup = self._lines(plan), False
         lines = [line for slot, kind in self._kinds.items() for line in _backend(slot, kind, self._servers[slot])]
-        file = self._folder / "haproxy.cfg"
-        self._folder.mkdir(parents=True, exist_ok=True)
-        atomic_write(self._folder / MAP, "".join(self._map).encode())
+        file = self._directory / "haproxy.cfg"
+        self._directory.mkdir(parents=True, exist_ok=True)
+        atomic_write(self._directory / MAP, "".join(self._map).encode())
         atomic_write(file, "\n".join([head, *lines, ""]).encode())
         await self._run("-c", "-f", str(file))
         before = await self._process()
@@ -315,10 +315,10 @@ def _settings(plan: DriverConfig, name: str) -> dict[str, ServerConfig]:
     HAProxy's weights are integers. They are scaled up so that slow start can increase them in small steps.
     """
     pool, servers = plan.pools[name], plan.servers[name]
-    most = 1 if pool.policy == "round_robin" else max((each.weight for each in servers), default=1)
+    weight_max = 1 if pool.policy == "round_robin" else max((each.weight for each in servers), default=1)
     return {
         each.name: ServerConfig(
-            each.address, max(1, round(each.share * (config.WEIGHT_MAX // most))),
+            each.address, max(1, round(each.share * (config.WEIGHT_MAX // weight_max))),
             "maint" if each.down else "drain" if each.draining else "ready", pool.requests_max,
         )
         for each in servers

@@ -94,35 +94,38 @@ class Nginx(ExternalProxyDriver):
 
     async def apply(self, plan: DriverConfig) -> None:
         """Write and check the configuration file, then start or reload nginx."""
-        options, folder = self._options, self._folder
+        options, directory = self._options, self._directory
         text = "\n".join([*rendered(plan, self._proxy.options), ""]).encode()
         runs = bool(options.include) or self._program is not None
         if runs and text == self._loaded:
             return
         file, arguments = Path(options.include), options.arguments
         if not options.include:
-            file, arguments = folder / "nginx-table.conf", ("-p", f"{folder}/", "-c", "nginx.conf", "-e", "stderr")
+            file, arguments = (
+                directory / "nginx-table.conf",
+                ("-p", f"{directory}/", "-c", "nginx.conf", "-e", "stderr"),
+            )
         file.parent.mkdir(parents=True, exist_ok=True)
         if not options.include:
-            atomic_write(folder / "nginx.conf", MAIN.encode())
-        good = file.read_bytes() if file.exists() else b""
+            atomic_write(directory / "nginx.conf", MAIN.encode())
+        last_good = file.read_bytes() if file.exists() else b""
         atomic_write(file, text)
         try:
             await self._run(*arguments, "-t", "-q")
         except DriverFailed:
-            atomic_write(file, good)
+            atomic_write(file, last_good)
             raise
         if runs:
             await deferLater(self._reactor, max(0.0, self._loaded_at + RELOAD_S_MIN - self._reactor.seconds()))
             await self._run(*arguments, "-s", "reload")
         else:
-            (folder / "nginx.pid").unlink(missing_ok=True)
+            (directory / "nginx.pid").unlink(missing_ok=True)
             await self._launch(arguments, self._ready)
         self._loaded, self._loaded_at = text, self._reactor.seconds()
 
     async def _ready(self) -> bool:
         """Return whether nginx has written its PID file, which it does once it is listening."""
-        pid = self._folder / "nginx.pid"
+        pid = self._directory / "nginx.pid"
         return pid.exists() and pid.stat().st_size > 0
 
 
@@ -130,14 +133,14 @@ def rendered(plan: DriverConfig, options: config.Proxy) -> Iterator[str]:
     """Yield the configuration lines for an nginx ``http`` block."""
     yield UPGRADES
     upstreams = {name: f"relay_{number}" for number, name in enumerate(plan.pools)}
-    kept = f"    keepalive {max(1, options.idle_connections_max)};\n    keepalive_requests 1000000;\n}}"
+    keepalive = f"    keepalive {max(1, options.idle_connections_max)};\n    keepalive_requests 1000000;\n}}"
     for name, pool in plan.pools.items():
         if plan.servers[name]:
             yield f"upstream {upstreams[name]} {{  # {name}"
             yield from _upstream(pool, plan.servers[name])
-            yield kept
+            yield keepalive
     if plan.node:
-        yield f"upstream relay_node {{\n    server {plan.node};\n{kept}"
+        yield f"upstream relay_node {{\n    server {plan.node};\n{keepalive}"
     for host in dict.fromkeys(["", *(each.host for each in plan.rules)]):
         # When included in an existing nginx, leave its default server alone.
         if not host and options.outside.include and all(each.host for each in plan.rules):

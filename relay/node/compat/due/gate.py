@@ -152,7 +152,7 @@ class DueGate:
     def _deliver(self, session: Session, message: Message, answer: IResponder | None, may_wait: bool = True) -> None:
         """Forward a frame to its node. If the frame is a call, complete the call. Raises ``RelayError``."""
         client, number = self._of_session.get(session), self._provided.get(message.name)
-        if client is None or number is None or client.machine.form.route_of(message.name) != number:
+        if client is None or number is None or client.machine.layout.route_of(message.name) != number:
             raise errors.Unsupported(f"{message.name} is a route of a node of due, which serves clients of due only")
         if client.waiting:
             if len(client.waiting) >= WAITING_MAX:
@@ -173,12 +173,12 @@ class DueGate:
             self._locator.refresh(client.uid).addCallback(lambda _: self._deliver_waiting(client))
             return
         machine = client.machine
-        seq = 0 if answer is None else machine.asked.get(message.seq, (0, 0))[1]
+        seq = 0 if answer is None else machine.pending.get(message.seq, (0, 0))[1]
         body = message.body if machine.encryptor is None else machine.encryptor.for_node(message.body, os.urandom)
-        frame = machine.form.head_of(number, seq, len(body)) + body
+        frame = machine.layout.head_of(number, seq, len(body)) + body
         self._peers.send(node.id, Request(link.DELIVER, 0, 0, client.cid, client.uid, frame))
         if answer is not None:
-            machine.asked.pop(message.seq, None)  # keeps the empty reply from being sent to the client
+            machine.pending.pop(message.seq, None)  # keeps the empty reply from being sent to the client
             answer.reply(b"", kinds.RAW)
 
     def _deliver_waiting(self, client: GateClient) -> None:

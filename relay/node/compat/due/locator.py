@@ -98,7 +98,7 @@ class Locator:
     def _change(self, script: str, uid: int, kind: int) -> Deferred[bool]:
         key, channel = f"{self._prefix}:user:{uid}:gate", f"{self._prefix}:cluster:gate:event"
         event = msgspec.json.encode(Event(uid, kind, self._id, "gate"))
-        return self._done(self._commands.ask(key, "EVAL", script, 1, key, self._id, channel, event))
+        return self._done(self._commands.execute(key, "EVAL", script, 1, key, self._id, channel, event))
 
     def refresh(self, uid: int) -> Deferred[bool]:
         """Reload a user's node bindings into ``nodes``. Return a Deferred that fires with True on success."""
@@ -111,7 +111,7 @@ class Locator:
                 self.nodes[uid] = dict(zip(texts[::2], texts[1::2], strict=True)) | newer
 
         key = f"{self._prefix}:user:{uid}:node"
-        return self._done(self._commands.ask(key, "HGETALL", key).addCallback(read))
+        return self._done(self._commands.execute(key, "HGETALL", key).addCallback(read))
 
     def _done(self, asked: Deferred[Any]) -> Deferred[bool]:
         def failed(failure: Any) -> bool:

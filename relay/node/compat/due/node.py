@@ -27,7 +27,7 @@ from relay.core.hub import Hub
 from relay.core.node_api import NodeApi
 from relay.dialects.base import DialectProtocol, DialectScheduler
 from relay.dialects.due import link
-from relay.dialects.due.frames import PREFIX, form_of
+from relay.dialects.due.frames import PREFIX, layout_of
 from relay.dialects.due.instances import Route, uid_of
 from relay.dialects.due.link import Request
 from relay.dialects.due.protocol import DueProtocol
@@ -59,7 +59,7 @@ class RemoteClients:
         self._access = access
         self._peers = peers
         self._listener_context = listener_context
-        self._form = form_of(listener_context.listener.due)
+        self._form = layout_of(listener_context.listener.due)
         self._clients: dict[tuple[str, int], RemoteClient] = {}
 
     def routes(self) -> list[Route]:
@@ -241,7 +241,7 @@ class _Machine(DueProtocol):
             self.remote.speaks_for(identity.user)
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        self.turns = turns
+        self.scheduler = turns
         return (hello(Login(client=self.name, silence_s=0)),)
 
 
@@ -261,7 +261,7 @@ class _Peer(Peer):
         super().__init__(arrival, remote, TRANSPORT, machine)
         self._client = remote
 
-    def line(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
+    def build_output(self, machine: DialectProtocol, whole: bool) -> StreamOutput:
         return _Line(machine, self.outbox)
 
     def freshen(self) -> None:

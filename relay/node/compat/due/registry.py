@@ -61,7 +61,7 @@ class DueRegistry:
             metadata.pop("routes", None)
             metadata |= {f"routes-{index}": each for index, each in enumerate(_route_lists(own.routes))}
         record = Record(own.id, written(*own.address), value=msgspec.json.encode(own), metadata=metadata)
-        await self._catalog.keep(own.name, record)
+        await self._catalog.register_record(own.name, record)
 
 
 def _decode(record: Record) -> Instance | None:

@@ -22,7 +22,7 @@ from relay.bridges.registries.node_discovery import RENEWALS
 from relay.config import Config, Listener
 from relay.config.addresses import host_and_port
 from relay.dialects.due import link
-from relay.dialects.due.frames import form_of
+from relay.dialects.due.frames import layout_of
 from relay.dialects.due.instances import Instance, endpoint_of, instance_of
 from relay.dialects.due.link import Request
 from relay.errors import ConfigError, Unavailable
@@ -70,7 +70,7 @@ class DueService(NodeService):
         self._listener_context: ListenerContext | None = None
         self._role: GateRequestHandler | RemoteClients
         if section.role == "gate":
-            forms = [form_of(each.due) for each in config.listeners if "due" in each.protocols]
+            forms = [layout_of(each.due) for each in config.listeners if "due" in each.protocols]
             self._role = GateRequestHandler(core.hub, core.access, self._peers, forms, self._locator)
         else:
             gate = node[AdmissionService].gate

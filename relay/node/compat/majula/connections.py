@@ -187,7 +187,7 @@ class PeerDialer:
             link, transport = was
             transport.end(reason)
             reason = str(link.failed or reason)
-            if link.heard:
+            if link.registered:
                 self._backoff.reset()
         if not self.stopped and not self._redials:
             self._listener_context.warn(str(self._address), f"no link to {self._address}: {reason}")

@@ -75,7 +75,7 @@ class InboundStreams:
             if not opened:
                 raise errors.Unavailable("the stream was closed before it was open")
         except errors.RelayError as error:
-            self._network.home.setting.warn(error.label, f"majula: {function[:40]!r} of {node!r} has failed: {error}")
+            self._network.host.setting.warn(error.label, f"majula: {function[:40]!r} of {node!r} has failed: {error}")
             if not opened:
                 answer(msgspec.json.encode({"error": str(error)}))
 

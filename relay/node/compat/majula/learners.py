@@ -208,11 +208,11 @@ class Learners:
         self._network.replicas.pop(group, None)
         params = msgspec.json.encode({"group": group, "learner_id": self._options.node})
         request = Request("removeLearner", msgspec.Raw(params))
-        self._network.send(leader, frames.carrying(frames.REQUEST, request, PROVIDER, next(self._network.invoke_ids)))
+        self._network.send(leader, frames.json_frame(frames.REQUEST, request, PROVIDER, next(self._network.invoke_ids)))
 
     def _too_large(self, group: str) -> errors.Full:
         limit = self._options.learner_bytes_max
         return errors.Full(f"the group {group} exceeds {limit} bytes (majula.learner_bytes_max)")
 
     def _warn(self, group: str, error: errors.RelayError) -> None:
-        self._network.home.setting.warn(f"majula group {group}", f"majula: cannot follow a Raft group: {error}")
+        self._network.host.setting.warn(f"majula group {group}", f"majula: cannot follow a Raft group: {error}")

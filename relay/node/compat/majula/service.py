@@ -149,7 +149,7 @@ class MajulaService(NodeService):
             self.signaling.stop()
         for stub in list(self.network.streams.stubs.values()):
             # Do not send a close, which the other node would treat as the end of a complete file.
-            stub.reset("the node is stopping", tell=False)
+            stub.reset("the node is stopping", notify_peer=False)
 
     def stopService(self) -> Deferred[Any]:
         """Drain, then wait for pending disk I/O."""

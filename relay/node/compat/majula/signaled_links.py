@@ -70,7 +70,7 @@ class _LinkPort(KcpPort):
     def probe(self, node: str) -> None:
         """Ask the server for this port's public address."""
         if self.server is not None:
-            self.send([messages.address_request(node, self.place[1])], self.server)
+            self.send([messages.address_request(node, self.local_address[1])], self.server)
 
     def receive(self, batch: Batch) -> None:
         links = []
@@ -278,7 +278,7 @@ class SignaledLinks:
     async def _register(self, connection: _Connection) -> None:
         # If the name no longer resolves, the previous address stays in use.
         with suppress(errors.Unavailable):
-            ipv6 = ":" in self._port.place[0]
+            ipv6 = ":" in self._port.local_address[0]
             hosts = [each for each in await self._runtime.resolve(self._factory.host) if (":" in each) == ipv6]
             self._port.server = (hosts[0], self._options.udp_port) if hosts else None
         if connection is self._connection:

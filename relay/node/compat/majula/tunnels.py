@@ -67,7 +67,7 @@ class StreamSocket(protocol.Protocol):
     def closed(self, why: str) -> None:
         """Close the connection, or reset it if the stream failed."""
         if why and self._why is None:
-            self._network.home.setting.warn("majula stream", f"majula: a tunnel connection has ended: {why}")
+            self._network.host.setting.warn("majula stream", f"majula: a tunnel connection has ended: {why}")
         self._why = why
         if self.transport is None:
             return
@@ -138,7 +138,7 @@ class TargetConnector:
             else:
                 await self._dial(target.address, socket)
         except errors.RelayError as error:
-            socket.stub.reset(str(error), tell=False)
+            socket.stub.reset(str(error), notify_peer=False)
             raise
 
     async def _dial(self, address: str, socket: StreamSocket) -> None:
@@ -156,7 +156,7 @@ class TargetConnector:
         from relay.nat.tunnels.http_ingress import tunnel_transport
 
         name = self._tunnel(wanted)
-        if name is None or name.owner[0] != self._network.options.realm or name.wanted.kind == "udp":
+        if name is None or name.owner[0] != self._network.options.realm or name.request.kind == "udp":
             raise errors.NotFound(f"there is no tunnel {wanted!r} for TCP or HTTP")
         client = HttpPeer(None, UNKNOWN_HOST)
         transport = tunnel_transport(name.choose(UNKNOWN_HOST), socket, client, self._soon)
@@ -180,7 +180,7 @@ class PortForwarder(protocol.ServerFactory):
         try:
             return StreamSocket(self._network, self._wheel, self._connect, lambda stub: None)
         except errors.Full as error:
-            self._network.home.setting.warn("majula full", f"majula: refused a forwarded connection: {error}")
+            self._network.host.setting.warn("majula full", f"majula: refused a forwarded connection: {error}")
             return None
 
     def _connect(self, end: StreamSocket) -> Stub:

@@ -48,7 +48,8 @@ class ProxyOperations:
         running = self._for(caller)
         backends = tuple(
             table.ProxyBackend(
-                pool=pool.name, backend=each.way.name, state=each.state, weight=each.way.weight, active=each.active,
+                pool=pool.name, backend=each.target.name, state=each.state, weight=each.target.weight,
+                active=each.active,
                 requests=each.requests, failures=each.failures, error=each.error,
             )
             for pool, each in running.proxy.backends()
@@ -65,7 +66,7 @@ class ProxyOperations:
         return table.ProxyTable(version=found.number, table=msgspec.json.decode(msgspec.json.encode(found.table)))
 
     def _versions(self, wanted: table.ShowProxy, caller: Caller) -> table.ProxyVersions:
-        return table.ProxyVersions(versions=tuple(map(_shown, reversed(self._for(caller).versions.kept.versions))))
+        return table.ProxyVersions(versions=tuple(map(_shown, reversed(self._for(caller).versions.saved.versions))))
 
     async def _set(self, wanted: table.SetProxyTable, caller: Caller) -> table.ProxyVersion:
         running = self._for(caller)

@@ -156,7 +156,7 @@ class ProxyRuntime:
         self.proxy.tick(now_s)
         acme = self.proxy.options.acme
         if acme is not None and self._node.owns_data and any(self._contexts()):
-            self._orders.look(acme, self.proxy.own.hosts(), self.proxy.routes.hosts())
+            self._orders.run_if_needed(acme, self.proxy.own.hosts(), self.proxy.routes.hosts())
         if self.driver is not None:
             self.driver.tick()
 
@@ -181,7 +181,7 @@ class ProxyRuntime:
     def _take_file(self, config: Config) -> None:
         """Save the configuration's routing table as a new version if it has changed since it was last read."""
         table = Table(routes=config.proxy.routes, pools=config.proxy.pools)
-        if table == self.versions.kept.configured:
+        if table == self.versions.saved.configured:
             if self.versions.newest.table != table and not self.proxy.pools:
                 number = self.versions.newest.number
                 log.info("the proxy uses version {number} of its table, not the configured one", number=number)

@@ -19,7 +19,7 @@ from relay.admin.schema.tunnels import OpenTunnel, TunnelShown
 from relay.config import Config
 from relay.config.tunnels import Tunnels
 from relay.dialects.registry import PROXY
-from relay.nat.tunnels.endpoints import INWARDS, OUTWARDS, Ingress, Tunnel, TunnelEndpoint
+from relay.nat.tunnels.endpoints import INBOUND, OUTBOUND, Ingress, Tunnel, TunnelEndpoint
 from relay.nat.tunnels.procedures import TunnelProcedures
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.node.admission import AdmissionService
@@ -29,7 +29,7 @@ from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.tcp import IngressConnection, TcpIngress
 from relay.node.nat.tunnels.udp import UdpIngress
 from relay.node.service import NodeServices
-from relay.protocols.listener import why_not
+from relay.protocols.listener import describe_bind_error
 from relay.util.iteration_end import at_turn_end
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -65,7 +65,7 @@ class TunnelRuntime:
 
         Return the tunnel's URL. May raise ``RelayError``.
         """
-        sessions = [each.session for each in self.registry.carriers.values() if each.owner == (realm, wanted.user)]
+        sessions = [each.session for each in self.registry.mux_sessions.values() if each.owner == (realm, wanted.user)]
         found = [each for each in sessions if each is not None and wanted.device in ("", each.device)]
         if not found:
             raise errors.NotFound(f"no client of {wanted.user} waits for tunnels here (relay expose --allow TARGET)")
@@ -75,11 +75,11 @@ class TunnelRuntime:
         name = self.registry.names.get(wanted.tunnel)
         if name is None:
             raise errors.Refused("the client accepted the request but did not open the tunnel")
-        return name.door.url
+        return name.ingress.url
 
     async def drain(self) -> None:
         """Release all tunnel names, and wait up to ``drain_s`` for open streams to finish."""
-        reactor, carriers = self._node.reactor, self.registry.carriers
+        reactor, carriers = self._node.reactor, self.registry.mux_sessions
         for session in [each.session for each in carriers.values() if each.session is not None]:
             self.registry.session_ended(session, "")
         until = reactor.seconds() + self._config().drain_s
@@ -93,21 +93,21 @@ class TunnelRuntime:
 
     def end(self, why: str) -> None:
         """Close all multiplexed tunnel connections."""
-        for carrier in list(self.registry.carriers.values()):
+        for carrier in list(self.registry.mux_sessions.values()):
             carrier.close(why)
 
     def _config(self) -> Tunnels:
         return self.registry.accounts.config
 
     def _open_ingress(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
-        ingress = self._http_ingress(name) if name.wanted.kind == "http" else self._port_ingress(name, ports)
+        ingress = self._http_ingress(name) if name.request.kind == "http" else self._port_ingress(name, ports)
         user = name.owner[1].partition("\0")[0] or "a client without a user"
-        log.info("{user} has the tunnel {name} at {url}", user=user, name=name.wanted.name, url=ingress.url)
+        log.info("{user} has the tunnel {name} at {url}", user=user, name=name.request.name, url=ingress.url)
         return ingress
 
     def _port_ingress(self, name: TunnelEndpoint, ports: Iterable[int]) -> Ingress:
-        kind, reactor, wheel = name.wanted.kind, self._node.reactor, self._core.hub.wheel
-        taken = {each.door.port for each in self.registry.names.values() if each.wanted.kind == kind}
+        kind, reactor, wheel = name.request.kind, self._node.reactor, self._core.hub.wheel
+        taken = {each.ingress.port for each in self.registry.names.values() if each.request.kind == kind}
         for port in (each for each in ports if each not in taken):
             try:
                 if kind == "udp":
@@ -115,9 +115,11 @@ class TunnelRuntime:
                 return TcpIngress(name, port, reactor, wheel, self._config, self._connections)
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
-                    raise errors.Refused(f"the node cannot listen on port {port}: {why_not(error)}") from None
-        if name.wanted.port:
-            raise errors.Conflict(f"port {name.wanted.port} is in use; choose another, or leave it to the node")
+                    raise errors.Refused(
+                        f"the node cannot listen on port {port}: {describe_bind_error(error)}"
+                    ) from None
+        if name.request.port:
+            raise errors.Conflict(f"port {name.request.port} is in use; choose another, or leave it to the node")
         raise errors.Conflict("all of this user's ports are in use (ports of its quota)")
 
     def _http_ingress(self, name: TunnelEndpoint) -> Ingress:
@@ -150,11 +152,11 @@ def _ends(connection: IngressConnection) -> bool:
 
 
 def _shown(tunnel: Tunnel) -> TunnelShown:
-    name, carrier = tunnel.name, tunnel.carrier
+    name, carrier = tunnel.name, tunnel.mux_session
     return TunnelShown(
-        tunnel=name.wanted.name, url=name.door.url, user=carrier.identity.user, target=tunnel.wanted.target,
+        tunnel=name.request.name, url=name.ingress.url, user=carrier.identity.user, target=tunnel.request.target,
         state="away" if not carrier.attached else "up" if tunnel.healthy else "down", streams=tunnel.streams,
         opened=tunnel.opened, refused=tunnel.refused + (name.refused if tunnel is name.tunnels[0] else 0),
-        bytes_in=tunnel.bytes[INWARDS], bytes_out=tunnel.bytes[OUTWARDS],
+        bytes_in=tunnel.bytes[INBOUND], bytes_out=tunnel.bytes[OUTBOUND],
         round_trip_ms=round(carrier.mux.round_trip_s * 1000, 1), realm=name.owner[0],
     )  # fmt: skip

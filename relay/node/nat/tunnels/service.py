@@ -93,7 +93,7 @@ class TunnelService(NodeService):
             raise errors.Unsupported(OFF)
 
     def _find(self, ticket: bytes) -> MuxTarget | None:
-        return None if self.made is None else self.made.registry.greeted(ticket)
+        return None if self.made is None else self.made.registry.find_by_ticket(ticket)
 
     def _list(self, wanted: table.ListTunnels, caller: Caller) -> table.TunnelsShown:
         return table.TunnelsShown(tunnels=() if self.made is None else tuple(self.made.shown(caller.realm)))

@@ -15,7 +15,7 @@ import attrs
 
 from relay.config.tunnels import Tunnels
 from relay.errors import RelayError
-from relay.nat.tunnels.endpoints import INWARDS, OUTWARDS, Tunnel, TunnelEndpoint
+from relay.nat.tunnels.endpoints import INBOUND, OUTBOUND, Tunnel, TunnelEndpoint
 from relay.protocols.datagram.sockets import Address, Batch, DatagramSocket, address_of, bound_socket
 from relay.protocols.listener_context import host_of
 from relay.util.timer_wheel import TimerEntry, TimerWheel
@@ -82,7 +82,7 @@ class UdpIngress(TimerEntry):
     def answer(self, tunnel: Tunnel, flow: int, data: bytes) -> None:
         """Send a reply to a flow's external address, but only if the flow belongs to ``tunnel``."""
         found = self._by_id.get(flow)
-        if found is not None and found.tunnel is tunnel and tunnel.lets_pass(OUTWARDS, len(data)):
+        if found is not None and found.tunnel is tunnel and tunnel.allow_datagram(OUTBOUND, len(data)):
             self._socket.send([data], found.place)
 
     def close(self) -> None:
@@ -112,18 +112,18 @@ class UdpIngress(TimerEntry):
                 self._from_client(path, data, place, now)
                 continue
             flow = self._flows.get(place) or self._begin(place, now)
-            if flow is None or not flow.tunnel.lets_pass(INWARDS, len(data)):
+            if flow is None or not flow.tunnel.allow_datagram(INBOUND, len(data)):
                 continue
             flow.used_at, tunnel = now, flow.tunnel
             path = self._paths.get(tunnel)
-            if path is not None and now < path.until and tunnel.carrier.session is not None:
+            if path is not None and now < path.until and tunnel.mux_session.session is not None:
                 self._socket.send(path.shortcut.pack(flow.id, data), path.place)
-            elif not tunnel.carrier.mux.datagram(tunnel.number, flow.id, data):
+            elif not tunnel.mux_session.mux.datagram(tunnel.number, flow.id, data):
                 tunnel.refused += 1
 
     def _from_client(self, path: DatagramPathState, packet: bytes, place: Address, now: float) -> None:
         whole = path.shortcut.unpack(packet)
-        if whole is None or path.tunnel.carrier.session is None:
+        if whole is None or path.tunnel.mux_session.session is None:
             return
         flow, data = whole
         if flow != PROBE:

@@ -55,7 +55,7 @@ class CollectorTests(TestCase):
         self.server.silent.set()
         way = self.begin(spans_max=10)
         said: list[str] = []
-        self.patch(way, "_say", lambda name, text: said.append(name))
+        self.patch(way, "_log", lambda name, text: said.append(name))
         self.make(way, 10)
         await deferToThread(self.server.wait, lambda: self.server.requests == 1)
         self.make(way, 25)
@@ -69,10 +69,10 @@ class CollectorTests(TestCase):
         """After a refusal there is a pause; a collector that says nothing does not keep anybody from stopping."""
         self.server.status = 400
         way = self.begin(pause_s=3.0, timeout_s=30, spans_max=1)
-        self.assertFalse(way.resting)
+        self.assertFalse(way.paused)
         self.make(way, 1)
-        await self.until(lambda: way.resting)
-        await self.until(lambda: not way.resting)
+        await self.until(lambda: way.paused)
+        await self.until(lambda: not way.paused)
         self.assertEqual(way.counts, (0, 1))
         self.server.silent.set()
         self.make(way, 1)

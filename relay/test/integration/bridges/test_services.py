@@ -36,7 +36,7 @@ class Choice(SynchronousTestCase):
         known = InstanceBalancer("a", "north")
         known.update(instances)
         for each in known.known.values():
-            each.well = each.instance.address != "ill"
+            each.healthy = each.instance.address != "ill"
         return "".join(found.instance.address for _ in range(count) if (found := known.choose()))
 
     def test_choices_follow_weights(self):
@@ -82,7 +82,7 @@ class Fairness(SynchronousTestCase):
         listed: Any = Listed()
         provider = ServiceProvider(service, Registry(kind="etcd"), listed, SimpleNamespace(call=call), core.clock)
         provider.instances.update([Instance("x")])
-        provider.instances.known["x"].well = True
+        provider.instances.known["x"].healthy = True
 
         def refusal(user: str) -> str:
             answer = FakeAnswer()

@@ -111,7 +111,7 @@ class HttpTests(TestCase):
         """Events in some channels; their numbers are in ``since``."""
         for number in range(first, first + count):
             at = int(time.time() * 1000)
-            hooks.take(LifecycleEvent("joined", "default", at, f"c.{number % channels}", since=number + 1))
+            hooks.enqueue(LifecycleEvent("joined", "default", at, f"c.{number % channels}", since=number + 1))
 
     def assert_in_order(self, count: int, channels: int = 5) -> None:
         """Each event once, in the order of its channel."""

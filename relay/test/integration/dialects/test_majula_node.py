@@ -374,12 +374,12 @@ class Far:
 
     async def open(self, function: str, **params: str) -> str:
         """relay's stub."""
-        self.send(frames.carrying(frames.REQUEST, {"Fun": function, "Params": {"stub_id": "s", **params}}, "init"))
+        self.send(frames.json_frame(frames.REQUEST, {"Fun": function, "Params": {"stub_id": "s", **params}}, "init"))
         return str((await self.next(frames.RESPONSE))["Result"]["peer_stub_id"])
 
     def piece(self, stub: str, data: bytes) -> None:
         """The first of a stream."""
-        self.send(frames.carrying(frames.DATA, {"stub_id": stub, "seq": 1, "data": b64encode(data).decode()}))
+        self.send(frames.json_frame(frames.DATA, {"stub_id": stub, "seq": 1, "data": b64encode(data).decode()}))
 
 
 class Process(Scene):

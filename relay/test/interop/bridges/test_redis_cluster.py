@@ -158,7 +158,7 @@ class ClusterTests(RedisTestCase):
         directory = RedisUserDirectory(RedisUsers(follow_s=0.1), self.client, joined, lambda user: True, reactor)
         for user in users:
             self.write("HSET", f"cable-user-join::{user}", "lobby", "member")
-            await directory.let_in(identity_of(Grant(user, "default"), method="test", permit=EVERYTHING))
+            await directory.admit(identity_of(Grant(user, "default"), method="test", permit=EVERYTHING))
             self.write("HSET", f"cable-user-join::{user}", "later", "member")
         self.assertEqual(joined, {(user, "lobby") for user in users})
         directory.start()

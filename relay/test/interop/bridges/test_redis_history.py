@@ -44,10 +44,10 @@ class RedisTests(LogContract, PresenceContract, RedisTestCase):
         own = MemoryStore(Store(), lambda: self.now_ms, os.urandom).presence
         presence = RedisPresence(self.client, "test", 9, own)
         presence.seen([("r", "u", 5)])
-        await self.connection.ask("FLUSHALL")
+        await self.connection.execute("FLUSHALL")
         found: list[Any] = []
         presence.last_seen("r", "u", found.append)
-        await self.connection.ask("PING")
+        await self.connection.execute("PING")
         self.connection.abort()
         presence.last_seen("r", "u", found.append)
         while len(found) < 2:
@@ -56,7 +56,7 @@ class RedisTests(LogContract, PresenceContract, RedisTestCase):
 
     def settled(self, store: Shared) -> Any:
         """See ``store_contract``: commands are answered in order."""
-        return self.connection.ask("PING")
+        return self.connection.execute("PING")
 
     async def trimmed(self, store: Shared) -> None:
         """Whoever looks trims."""

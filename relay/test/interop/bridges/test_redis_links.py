@@ -126,7 +126,7 @@ class RedisLinkTests(LinksTestCase):
             self.node(1, silent_s=0.5)[0],
             self.node(2, RedisCredentials(password="x", timeout_s=0.5), silent_s=0.5)[0],
         ]
-        told = [links[0]._ear.connection, links[1]._ear.connection, links[1]._mouth]
+        told = [links[0]._subscription.connection, links[1]._subscription.connection, links[1]._publisher]
         yield self.until(lambda: all(each in each._outages._failed for each in told))
         self.redis.send(signal.SIGCONT)
 
@@ -135,7 +135,7 @@ class RedisLinkTests(LinksTestCase):
         """A node that loses either connection is linked anew, so that nobody goes on behind a gap."""
         (a, at_a), (b, at_b) = (self.node(number) for number in (1, 2))
         yield self.until(lambda: at_a.up and at_b.up)
-        for connection, who in ((b._ear.connection, at_a), (a._mouth, at_a)):
+        for connection, who in ((b._subscription.connection, at_a), (a._publisher, at_a)):
             before = who.ups
             connection.abort()
             yield self.until(lambda who=who, before=before: who.ups > before and at_a.up and at_b.up)

@@ -119,7 +119,7 @@ class Real(WithServers):
         await self.shows(second, FIRST, SECOND)
         for state in ("work", "hang"):
             record = Record("a", "10.0.0.3:1", value=state.encode(), metadata={"state": state})
-            await self.answered(partial(writer.keep, "other", record))
+            await self.answered(partial(writer.register_record, "other", record))
             (found,) = await self.answered(partial(second.records, "other"))
             self.assertEqual(found.value.decode() or found.metadata["state"], state)
         del self.renewed[second]

@@ -18,7 +18,7 @@ from relay.bench.ports import free_port
 from relay.config.proxy import Acme, Outside, Table
 from relay.config.proxy import Proxy as Options
 from relay.nat.proxy.acme import HOUR_S, AcmeRunner
-from relay.nat.proxy.child_process import found
+from relay.nat.proxy.child_process import find_executable
 from relay.nat.proxy.connectors import SocketConnector
 from relay.nat.proxy.drivers.nginx import MAIN, Nginx
 from relay.nat.proxy.proxy import Proxy
@@ -40,7 +40,7 @@ class IncludedTests(TestCase):
         file, arguments = folder / "nginx-table.conf", ("-p", f"{folder}/", "-c", "nginx.conf", "-e", "stderr")
         (folder / "nginx.conf").write_text(MAIN)
         file.write_text("")
-        nginx = self.enterContext(subprocess.Popen([str(found("nginx")), *arguments]))  # noqa: ASYNC220 - it is brief
+        nginx = self.enterContext(subprocess.Popen([str(find_executable("nginx")), *arguments]))  # noqa: ASYNC220 - it is brief
         self.addCleanup(nginx.terminate)
         while not (folder / "nginx.pid").exists() or not (folder / "nginx.pid").read_text():
             await deferLater(clock, 0.02)
@@ -90,7 +90,7 @@ class OrderTests(SynchronousTestCase):
 
         def look(after_s: float) -> str:
             clock.advance(after_s)
-            orders.look(acme, ("localhost", "10.0.0.1", "has.example", "a.example", "b.example", "c.example"))
+            orders.run_if_needed(acme, ("localhost", "10.0.0.1", "has.example", "a.example", "b.example", "c.example"))
             return "".join(host[0] for host, _ in clock.runs)
 
         self.assertEqual((look(0), look(1)), ("a", "a"))
@@ -105,6 +105,6 @@ class OrderTests(SynchronousTestCase):
         orders = AcmeRunner(clock, lambda host: False, lambda: None)
         for own in (["a.example"], ["a.example", "b.example"]):
             for _ in range(5):
-                orders.look(acme, own, [*(f"t{number}.example" for number in range(9)), *own])
+                orders.run_if_needed(acme, own, [*(f"t{number}.example" for number in range(9)), *own])
                 clock.advance(10)
         self.assertEqual("".join(host[0] for host, _ in clock.runs), "attb")

@@ -107,7 +107,7 @@ class World:
         """With a source."""
         core, config = self.core, bridges.Source(name="r", topic="t", **settings)
         intake = RecordImporter(config, 0, KINDS[self.bridge.kind], core.hub, core.node, core.queues)
-        source = Source(config, self.site, self.broker, intake.take)
+        source = Source(config, self.site, self.broker, intake.deliver)
         self.counts = source.counts
         source.startService()
         return self
@@ -116,11 +116,11 @@ class World:
         """With a sink."""
         core, config, bell = self.core, bridges.Sink(name="r", **settings), Wakeup(self.core.clock)
         outgoing = RecordExporter(config, self.bridge, 0, core.hub)
-        feed: Feed = QueueFeed(config, core.queues, outgoing, 10.0, self.counts, bell.ring)
+        feed: Feed = QueueFeed(config, core.queues, outgoing, 10.0, self.counts, bell.set)
         if config.channel:
             outbox = DurableOutbox(
                 config, core.queue_store, core.hub.wheel, now_ms=lambda: int(core.hub.wall() * 1000), random=lambda: 1,
-                later=partial(core.clock.callLater, 0), counts=self.counts, changed=bell.ring, prefix=SINKS,
+                later=partial(core.clock.callLater, 0), counts=self.counts, changed=bell.set, prefix=SINKS,
                 client_percent=config.client_percent,
             )  # fmt: skip
             feed = kept = OutboxFeed(outbox)
@@ -128,7 +128,7 @@ class World:
 
             def published(realm: str, event: Message) -> None:
                 if record := outgoing.published(realm, event):
-                    kept.take(record, int(core.hub.wall() * 1000), sender_of(event))
+                    kept.add(record, int(core.hub.wall() * 1000), sender_of(event))
 
             core.router.channels.groups.tap(published)
         Sink(config, self.site, self.broker, feed, bell, self.counts).startService()

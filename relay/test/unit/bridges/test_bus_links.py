@@ -78,7 +78,7 @@ class World:
         """The broker works, and nodes look a few times."""
         for _ in range(4):
             for end in self.ends.values():
-                end.links.look()
+                end.links.poll()
             for _ in range(100_000):
                 if not self.in_flight:
                     break
@@ -88,7 +88,7 @@ class World:
     def deliver(self, at: int) -> None:
         """One packet arrives."""
         to, packet = self.in_flight.pop(at)
-        self.ends[to].links.heard(packet)
+        self.ends[to].links.packet_received(packet)
 
 
 class LinkTests(SynchronousTestCase):
@@ -104,7 +104,7 @@ class LinkTests(SynchronousTestCase):
                 end.send(3 - node, b"%d" % number * (PIECE_BYTES_MAX // 2 if draw < 0.005 else 1))
             elif draw < 0.33:
                 world.now += chance.choice((0, 0, 0, SILENT_S + 1)) if silences else 0
-                end.links.look()
+                end.links.poll()
             elif draw < 0.38:
                 end.links.acknowledge()
             elif way and draw < 0.44:
@@ -144,7 +144,7 @@ class LinkTests(SynchronousTestCase):
         verifyObject(IRaftTransport, one.links)
         one.send(2, b"once")
         for _ in range(10):
-            one.links.look()
+            one.links.poll()
         said = []
         while world.in_flight:
             said.append(world.in_flight[0][1])
@@ -167,7 +167,7 @@ class LinkTests(SynchronousTestCase):
             world.deliver(0)
         self.assertEqual(world.ends[1].up, {3})
         world.now += SILENT_S + 1
-        world.ends[1].links.look()
+        world.ends[1].links.poll()
         self.assertEqual(world.ends[1].up, set())
 
     def test_nodes_over_limit_are_ignored(self):
@@ -180,7 +180,7 @@ class LinkTests(SynchronousTestCase):
         """A packet of nobody's is ignored; a frame that means nothing ends its link, and another begins."""
         world = World()
         one, two = world.ends.values()
-        two.links.heard(b"hello")
+        two.links.packet_received(b"hello")
         one.send(2, b"nonsense")
         world.settle()
         self.assertEqual((len(two.warnings), len(two.got), two.up, one.up), (2, 2, {1}, {2}))

@@ -60,7 +60,7 @@ class CatalogTests:
     def test_changed_record_replaces_the_old_one(self):
         catalog = self.catalog()
         for state in ("work", "hang & more"):
-            self.done(catalog.keep("gate", Record("a", "10.0.0.1:1", metadata={"state": state})))
+            self.done(catalog.register_record("gate", Record("a", "10.0.0.1:1", metadata={"state": state})))
             self.assertEqual([each.metadata["state"] for each in self.done(catalog.records("gate"))], [state])
 
     def test_namespaces_and_groups_are_separate(self):

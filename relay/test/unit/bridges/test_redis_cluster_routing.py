@@ -33,7 +33,7 @@ class Connection:
     def stop(self):
         return succeed(None)
 
-    def ask(self, *words):
+    def execute(self, *words):
         self.pending.append((words, Deferred()))
         return self.pending[-1][1]
 
@@ -55,7 +55,7 @@ class RoutingTests(SynchronousTestCase):
         self.entry.answer([[0, SLOTS - 1, [b"", 1]]])
 
     def send(self, *values):
-        return [self.cluster.ask("k", "RPUSH", "k", value) for value in values]
+        return [self.cluster.execute("k", "RPUSH", "k", value) for value in values]
 
     def test_redirected_commands_stay_ahead_of_later_ones(self):
         self.send(1, 2)

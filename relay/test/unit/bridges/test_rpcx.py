@@ -127,13 +127,13 @@ class RpcxTests(SynchronousTestCase):
     def test_removed_instance_finishes_its_calls(self):
         call = self.call()
         self.accept()
-        self.client.keep(())
+        self.client.retain(())
         self.assertFalse(self.transport.disconnected)
         self.protocol.dataReceived(response(1, b"1"))
         self.assertEqual((self.successResultOf(call)[0], self.transport.disconnected), (b"1", True))
 
     def test_health_check_is_a_heartbeat(self):
-        well = Deferred.fromCoroutine(self.client.well("host:1", "/"))
+        well = Deferred.fromCoroutine(self.client.is_healthy("host:1", "/"))
         self.accept()
         request = self.transport.value()
         self.assertEqual(request, bytes.fromhex("08 00 40 00 0000000000000001 00000010") + bytes(16))

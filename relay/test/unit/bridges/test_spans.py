@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.app import Application, Context
-from relay.bridges.otel.spans import PATIENCE_S, SpanRecorder
+from relay.bridges.otel.spans import RESPONSE_TIMEOUT_S, SpanRecorder
 from relay.config import Handlers
 from relay.config.tracing import Tracing
 from relay.core.lifecycle_events import in_trace
@@ -38,7 +38,7 @@ class Memory:
         provider = TracerProvider(shutdown_on_exit=False)
         provider.add_span_processor(SimpleSpanProcessor(self.exporter))
         self.tracer = provider.get_tracer("test")
-        self.resting = False
+        self.paused = False
 
     def take(self) -> dict[str, tuple[str, str]]:
         """Id and parent of each span that has ended, by name, and forget them."""
@@ -276,10 +276,10 @@ class SpanTests(ApiCase):
         self.assertEqual(self.memory.names().count("accept publish"), 3)
         self.assertEqual([each.get(kinds.TRACEPARENT) for each in self.bob.take(kinds.EVENT)][3:], [SAMPLED] * 2)
         spans.tick()
-        self.memory.resting = True
+        self.memory.paused = True
         self.ann.send(kinds.PUBLISH, "a")
         self.assertEqual(self.memory.names(), [])
-        self.memory.resting = False
+        self.memory.paused = False
         self.ann.send(kinds.PUBLISH, "a")
         self.assertEqual(self.memory.names(), ["deliver", "accept publish"])
 
@@ -294,10 +294,10 @@ class SpanTests(ApiCase):
         spans.tick()
         self.assertEqual(self.memory.names(), ["accept publish"])
         spans._now = lambda: 10**18
-        for _ in range(int(PATIENCE_S)):
+        for _ in range(int(RESPONSE_TIMEOUT_S)):
             spans.tick()
         self.assertEqual(self.memory.names(), ["accept call"])
-        self.assertEqual((spans._open, spans._asked), ({}, {}))
+        self.assertEqual((spans._open, spans._pending), ({}, {}))
 
     def test_traceparent_passes_through_when_off(self):
         """Without tracing nothing is set, and a ``traceparent`` goes on as any other field."""

@@ -55,7 +55,7 @@ class World:
     def take(self, *events: str) -> None:
         """Events in one turn; the lane is what is before the number: ``a1``."""
         for event in events:
-            self.outbox.take(event[0], event.encode(), self.now_ms())
+            self.outbox.add(event[0], event.encode(), self.now_ms())
         self.clock.advance(0)
 
     def next(self, **more: bool) -> OutboxBatch:
@@ -101,7 +101,7 @@ class OrderTests(SynchronousTestCase):
         batches: list[Sequence[QueuePut]] = []
         self.patch(world.store, "put", lambda batch, done: batches.append(batch))
         for event in ("a1", "a2"):
-            world.outbox.take("a", event.encode(), 0)
+            world.outbox.add("a", event.encode(), 0)
         self.assertEqual(batches, [])
         world.clock.advance(0)
         self.assertEqual([len(each) for each in batches], [2])
@@ -148,7 +148,7 @@ class OrderTests(SynchronousTestCase):
         self.assertEqual(told(world.next(new=True)), ["c1"])
         self.assertEqual(told(world.next(new=True)), ["a1", "b1"])
         self.assertIsNone(world.outbox.next())
-        world.outbox.again(group)
+        world.outbox.requeue(group)
         self.assertEqual(told(world.next()), ["a1", "b1"])
 
     def test_failed_groups_are_retried_in_turn(self):
@@ -259,7 +259,7 @@ class RestartTests(SynchronousTestCase):
     def test_stop_stores_last_iterations_events(self):
         """Events of the last turn are handed to the store by ``stop``."""
         world = World()
-        world.outbox.take("a", b"a1", world.now_ms())
+        world.outbox.add("a", b"a1", world.now_ms())
         world.outbox.stop()
         self.assertEqual(world.kept(), ["a1"])
         world.clock.advance(1)
@@ -370,14 +370,14 @@ class ModelTests(SynchronousTestCase):
 
         def deliver(group: OutboxBatch) -> None:
             for entry in group.entries:
-                done[entry.lane].append(entry.event)
+                done[entry.partition].append(entry.event)
             world.outbox.delivered(group)
 
         for what, value in steps:
             if what == "take":
                 event = f"{value}{len(taken[value])}".encode()
                 taken[value].append(event)
-                world.outbox.take(value, event, world.now_ms())
+                world.outbox.add(value, event, world.now_ms())
                 world.clock.advance(0)
             elif what == "send":
                 group = world.outbox.next(new=value > 2)
@@ -395,7 +395,9 @@ class ModelTests(SynchronousTestCase):
                     deliver(group)
                 else:
                     world.outbox.failed(group, refused=what == "refused")
-            self.assertEqual(len({lane for each in sent for lane in each.lanes()}), sum(len(g.lanes()) for g in sent))
+            self.assertEqual(
+                len({lane for each in sent for lane in each.partitions()}), sum(len(g.partitions()) for g in sent)
+            )
         for group in sent:
             deliver(group)
         for _ in range(12):
@@ -404,4 +406,4 @@ class ModelTests(SynchronousTestCase):
             world.clock.pump([1.0] * 30)
         self.assertEqual(done, taken)
         self.assertEqual((world.counts.waiting, world.kept(), world.counts.dropped), (0, [], {}))
-        self.assertEqual((len(world.outbox._lanes), world.outbox._room.bytes.held), (0, 0))
+        self.assertEqual((len(world.outbox._partitions), world.outbox._usage.bytes.used), (0, 0))

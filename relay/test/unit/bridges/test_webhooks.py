@@ -50,7 +50,7 @@ class TellingTests(SynchronousTestCase):
             metrics=core.hub.metrics,
         )  # fmt: skip
         made.startService()
-        core.hub.on_lifecycle_event = made.take
+        core.hub.on_lifecycle_event = made.enqueue
         return made
 
     def turn(self) -> None:
@@ -154,7 +154,7 @@ class TellingTests(SynchronousTestCase):
         """While nobody is there: one request after each pause, which grows; then all that waited goes."""
         self.hooks(webhook(batch_max=2, parallel_max=3, retry_s_min=1.0, retry_s_max=4.0))
         for number in range(8):
-            self.webhooks.take(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
+            self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
         self.turn()
         self.assertEqual(len(self.agent.asked), 3)
         for _ in range(3):
@@ -186,12 +186,12 @@ class TellingTests(SynchronousTestCase):
         self.agent.fail(ConnectionRefusedError("nobody there"))
         (hook,) = self.webhooks
         self.core.pass_time(1)
-        self.assertEqual((self.agent.asked, round(hook.rests_s)), ([], 99))
+        self.assertEqual((self.agent.asked, round(hook.pause_remaining_s)), ([], 99))
         self.assertIn("nobody there", hook.error)
         hook.retry_now()
-        self.assertEqual((len(self.agent.asked), hook.rests_s), (1, 0))
+        self.assertEqual((len(self.agent.asked), hook.pause_remaining_s), (1, 0))
         self.agent.answer(200)
-        self.assertEqual(hook.taken_at, self.core.hub.wall())
+        self.assertEqual(hook.delivered_at, self.core.hub.wall())
 
     def test_operator_can_retry_rejected_event(self):
         """Likewise an event that was refused, and waits alone."""
@@ -209,7 +209,7 @@ class TellingTests(SynchronousTestCase):
         """A receiver is left alone for as long as it asks, up to an hour, whichever request is answered so."""
         self.hooks(webhook(batch_max=1, parallel_max=2, retry_s_max=4.0))
         for number in range(3):
-            self.webhooks.take(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
+            self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
         self.turn()
         self.agent.answer(503)
         self.agent.answer(429, Retry_After="100")
@@ -238,7 +238,7 @@ class TellingTests(SynchronousTestCase):
             lambda: self.agent.answer(200, bytes(ANSWER_BYTES_MAX), b"x", ends=False),
             lambda: self.agent.answer(200, b"x", ends=False),
         ), 1):  # fmt: skip
-            self.webhooks.take(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), "c"))
+            self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), "c"))
             self.turn()
             answer()
             self.core.pass_time(6)
@@ -248,7 +248,7 @@ class TellingTests(SynchronousTestCase):
         """A receiver that refuses everything is taken to be broken: it is not asked in parts without end."""
         self.hooks(webhook(batch_max=64, parallel_max=1, retry_s_max=2.0))
         for number in range(64):
-            self.webhooks.take(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
+            self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
         self.turn()
         requests = 0
         while self.agent.asked:
@@ -263,7 +263,7 @@ class TellingTests(SynchronousTestCase):
         self.hooks(webhook(parallel_max=1))
         for channel in ("a", "bad", "c"):
             for event in ("occupied", "joined"):
-                self.webhooks.take(LifecycleEvent(event, "default", int(self.core.hub.wall() * 1000), channel))
+                self.webhooks.enqueue(LifecycleEvent(event, "default", int(self.core.hub.wall() * 1000), channel))
         self.turn()
         taken: list[tuple[str, str]] = []
         while self.agent.asked:
@@ -310,7 +310,7 @@ class TellingTests(SynchronousTestCase):
         """Delivered, failed, waiting and dropped are shown; and what the stores count."""
         self.hooks(webhook(pending_max=2, events=("joined",)))
         for number in range(3):
-            self.webhooks.take(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
+            self.webhooks.enqueue(LifecycleEvent("joined", "default", int(self.core.hub.wall() * 1000), f"c{number}"))
         self.turn()
         self.agent.answer(503)
         registry = CollectorRegistry(auto_describe=False)
@@ -362,6 +362,6 @@ class ConfigurationTests(SynchronousTestCase):
         self.assertIsNone(hub.on_lifecycle_event)
         node.reconfigure(msgspec.structs.replace(config, webhooks=(webhook(),)))
         assert calls.webhooks is not None
-        self.assertEqual(hub.on_lifecycle_event, calls.webhooks.take)
+        self.assertEqual(hub.on_lifecycle_event, calls.webhooks.enqueue)
         node.reconfigure(config)
         self.assertIsNone(hub.on_lifecycle_event)

@@ -14,10 +14,10 @@ from relay.client.direct.sequencing import FRAMES_MAX, BinaryEncoding, Line, Seq
 from relay.client.direct.webrtc import may_probe
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import hole_punch, stun
-from relay.nat.ice.hole_punch import HolePuncher, PeerCandidates, PunchPlan, Word, named_places
+from relay.nat.ice.hole_punch import HolePuncher, PeerCandidates, PunchPlan, PunchSignal, candidate_addresses
 from relay.nat.ice.nat_detection import TICK_S, NatProfile, profile_of
 from relay.nat.ice.strategies import Method
-from relay.nat.ice.stun import Place
+from relay.nat.ice.stun import HostPort
 from relay.test.support.strategies import runs
 
 HERE, THERE = "93.184.1.1", "93.184.2.2"
@@ -123,20 +123,20 @@ class Recorder:
     """An outlet whose datagrams go nowhere."""
 
     def __init__(self) -> None:
-        self.sent: list[tuple[int, bytes, Place, int]] = []
-        self.said: list[Word] = []
+        self.sent: list[tuple[int, bytes, HostPort, int]] = []
+        self.said: list[PunchSignal] = []
 
-    def send(self, socket: int, datagram: bytes, place: Place, life: int) -> None:
+    def send(self, socket: int, datagram: bytes, place: HostPort, life: int) -> None:
         self.sent.append((socket, datagram, place, life))
 
     def more(self, count: int) -> range:
         return range(1, count + 1)
 
-    def say(self, word: Word) -> None:
+    def say(self, word: PunchSignal) -> None:
         self.said.append(word)
 
 
-def side(host: str, kind: Any = "easy", *local: Place, step: int = 0) -> PeerCandidates:
+def side(host: str, kind: Any = "easy", *local: HostPort, step: int = 0) -> PeerCandidates:
     """Behind port 5000 of ``host``."""
     return PeerCandidates(host, host.encode(), NatProfile(kind, (host, 5000), step), local)
 
@@ -145,13 +145,13 @@ class PuncherTests(SynchronousTestCase):
     """What one side sends, and when."""
 
     def begun(
-        self, method: Method, other: PeerCandidates, seen: str = THERE, *words: Word
+        self, method: Method, other: PeerCandidates, seen: str = THERE, *words: PunchSignal
     ) -> tuple[HolePuncher, Recorder]:
         outlet = Recorder()
         puncher = HolePuncher(side(HERE), other, PunchPlan(True, method, seen, 2), outlet, random.Random(1).randbytes)
         puncher.start()
         for word in words:
-            puncher.told(word)
+            puncher.signal_received(word)
         return puncher, outlet
 
     def test_waits_for_the_other_side(self):
@@ -163,7 +163,7 @@ class PuncherTests(SynchronousTestCase):
             self.assertEqual((outlet.said, puncher.missed), (said or ["opened", "many", "done", "missed"], False))
             if word == "opened":
                 self.assertEqual([life for *_, life in outlet.sent], [2])
-            puncher.told(word)  # type: ignore[arg-type]  # they are words
+            puncher.signal_received(word)  # type: ignore[arg-type]  # they are words
         self.assertTrue(puncher.missed)
 
     def test_birthday_probes_are_rate_limited(self):
@@ -207,11 +207,11 @@ class PuncherTests(SynchronousTestCase):
         """Private addresses only behind the same NAT; never loopback, link-local, multicast or low ports."""
         bad = [("127.0.0.1", 5000), ("169.254.169.254", 5000), ("224.0.0.1", 5000), ("10.0.0.1", 53), ("a.b", 5000)]
         for place in bad:
-            self.assertEqual(named_places(side(HERE), side(HERE, "easy", place)), [(HERE, 5000)])
+            self.assertEqual(candidate_addresses(side(HERE), side(HERE, "easy", place)), [(HERE, 5000)])
             self.assertEqual(may_probe(f"candidate:1 1 udp 1 {place[0]} 5000 typ host"), place[1] == 53)
         near = ("10.0.0.1", 5000)
-        self.assertEqual(named_places(side(HERE), side(HERE, "easy", near)), [near, (HERE, 5000)])
-        self.assertEqual(named_places(side(HERE), side(THERE, "easy", near)), [(THERE, 5000)])
+        self.assertEqual(candidate_addresses(side(HERE), side(HERE, "easy", near)), [near, (HERE, 5000)])
+        self.assertEqual(candidate_addresses(side(HERE), side(THERE, "easy", near)), [(THERE, 5000)])
 
     def test_probes_without_key_are_ignored(self):
         """Neither a probe nor an answer counts without the key; with it, the real source is taken."""

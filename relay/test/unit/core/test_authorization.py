@@ -235,7 +235,7 @@ class ResponseTopicTests(SynchronousTestCase):
 
     def setUp(self):
         self.node = MqttNode()
-        self.owner = self.node.connected("owner", V5, properties={codec.WANTS_RESPONSES: 1})
+        self.owner = self.node.connected("owner", V5, properties={codec.REQUEST_RESPONSE_INFO: 1})
         self.topic = self.owner.welcome[3][codec.RESPONSES] + "x"
         self.owner.subscribe(self.topic.removesuffix("x") + "#")
 

@@ -444,7 +444,7 @@ PROTOCOLS = {
     },
 }  # fmt: skip
 """The requests of each protocol in the registry."""
-CARRIERS = {*registry.CARRIERS, registry.ADMIN, registry.GRPC, registry.PROXY}
+CARRIERS = {*registry.TRANSPORTS, registry.ADMIN, registry.GRPC, registry.PROXY}
 """These have no requests of their own. They carry the protocols above or admin operations, or bypass the core."""
 
 

@@ -211,7 +211,7 @@ class Lines(SynchronousTestCase):
         line.write(b"5")
         self.assertEqual(b"".join(written), b"12345")
         outbox.abandon()
-        line.gone()
+        line.transport_lost()
         line.write(b"6")
         self.assertEqual(b"".join(written), b"12345")
 

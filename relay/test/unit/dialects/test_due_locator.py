@@ -18,9 +18,9 @@ class KeyTests(SynchronousTestCase):
     def test_default_keys_match_those_of_due(self):
         """A configuration that spells out the full prefix uses the same keys."""
         for section in (DueLocator(), DueLocator(prefix="due:locate:locate")):
-            redis = Mock(**{"ask.side_effect": lambda *_: succeed([])})
+            redis = Mock(**{"execute.side_effect": lambda *_: succeed([])})
             self.patch(locator, "RedisClient", Mock(return_value=redis))
             self.assertTrue(self.successResultOf(locator.Locator(section, "g", Mock(), Clock(), self.fail).bind(7)))
-            bind, read = (each.args for each in redis.ask.call_args_list)
+            bind, read = (each.args for each in redis.execute.call_args_list)
             self.assertEqual((bind[0], read[0]), ("due:locate:locate:user:7:gate", "due:locate:locate:user:7:node"))
             self.assertIn("due:locate:locate:cluster:gate:event", bind)

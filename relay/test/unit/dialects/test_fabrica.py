@@ -121,7 +121,9 @@ class FabricaTests(FramedCase):
         """Of both forms of a packet, and of its name."""
         self.assertEqual(packets.from_protobuf(packets.to_protobuf(packet), 11_000), packet)
         self.assertEqual(packets.from_json(msgspec.json.encode(packet)), packet)
-        self.assertEqual(packets.place_of("p", packets.name_of("p", packet.mod, packet.seq)), (packet.mod, packet.seq))
+        self.assertEqual(
+            packets.mod_and_seq_of("p", packets.name_of("p", packet.mod, packet.seq)), (packet.mod, packet.seq)
+        )
 
     def test_parser_handles_chunking_and_corruption(self) -> None:
         """See ``assert_parses``."""

@@ -193,7 +193,7 @@ class OfferTests(ProxyCase):
     def test_tunnel_route_survives_table_changes(self):
         """It comes and goes, whatever happens to the table; its ways hear of each request."""
         seen = []
-        way = DynamicBackend("one", self.place(B), shared=False, seen=lambda *said: seen.append(said))
+        way = DynamicBackend("one", self.place(B), shared=False, on_request=lambda *said: seen.append(said))
         self.proxy.offer("demo", [way], Route(host="demo.example", pool="demo"))
         self.pool(C)
         self.assertEqual([self.served("/x", host=host) for host in ("demo.example", "h", "demo.example")], [B, C, B])
@@ -267,8 +267,8 @@ class VersionTests(SynchronousTestCase):
         for number in (*range(1, 14), 13):
             versions.add(Table(pools=(Pool(name=f"p{number}"),)), 0.0, BY_FILE if number == 1 else "ann", "set")
         again = TableHistory(file)
-        self.assertEqual([each.number for each in again.kept.versions], list(range(3, 14)))
-        self.assertEqual((again.get(3).table.pools[0].name, again.kept.configured.pools[0].name), ("p3", "p1"))
+        self.assertEqual([each.number for each in again.saved.versions], list(range(3, 14)))
+        self.assertEqual((again.get(3).table.pools[0].name, again.saved.configured.pools[0].name), ("p3", "p1"))
         self.assertRaises(errors.NotFound, again.get, 2)
         file.write_text("{")
         self.assertRaises(errors.ConfigError, TableHistory, file)

@@ -15,7 +15,7 @@ from relay.config.auth import EVERYTHING, Permit
 from relay.config.tunnels import Quota, Tunnels
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
-from relay.nat.tunnels.endpoints import INWARDS
+from relay.nat.tunnels.endpoints import INBOUND
 from relay.nat.tunnels.metered_stream import MeteredStream
 from relay.nat.tunnels.quotas import DAY_S
 from relay.nat.tunnels.registry import TunnelRegistry
@@ -55,7 +55,7 @@ class Timed(SynchronousTestCase):
         )  # fmt: skip
         self.session = cast(Any, Session())
         self.ticket = self.registry.lease(self.session, "").ticket
-        self.carrier = self.registry.carriers[self.ticket]
+        self.carrier = self.registry.mux_sessions[self.ticket]
         self.client = End(FlowWindows(), self.clock.seconds)
         self.connect()
         self.registry.open(self.session, 1, TunnelRequest(kind="tcp", name="demo", **wanted))
@@ -107,7 +107,7 @@ class Timed(SynchronousTestCase):
         self.assertFalse(self.carrier.attached)
         self.registry.session_ended(self.session, "")
         self.run_for(40)
-        self.assertIsNone(self.registry.greeted(self.ticket.encode()))
+        self.assertIsNone(self.registry.find_by_ticket(self.ticket.encode()))
         again: Any = Session()
         self.assertEqual(self.registry.lease(again, self.ticket).tunnels, (1,))
         self.connect()
@@ -121,7 +121,7 @@ class Timed(SynchronousTestCase):
         self.carrier.cut()
         self.run_for(46)
         self.assertEqual(visitor.events, ["closed the client was disconnected for too long (tunnels.away_s)"])
-        self.assertEqual((self.registry.names, self.registry.carriers, self.tunnel.account.streams), ({}, {}, 0))
+        self.assertEqual((self.registry.names, self.registry.mux_sessions, self.tunnel.account.streams), ({}, {}, 0))
 
     def test_host_needs_its_permission_for_as_long_as_it_is_used(self) -> None:
         self.begin()
@@ -168,7 +168,7 @@ class Timed(SynchronousTestCase):
     def test_datagrams_beyond_the_rate(self) -> None:
         """They are dropped."""
         self.begin(bytes_per_s_max=4000)
-        self.assertEqual([self.tunnel.lets_pass(INWARDS, 600) for _ in range(3)], [True, True, False])
+        self.assertEqual([self.tunnel.allow_datagram(INBOUND, 600) for _ in range(3)], [True, True, False])
 
     def test_answers_keep_no_flow(self) -> None:
         """Only what the visitor sends does."""

@@ -82,4 +82,4 @@ class TurnAccountTests(SynchronousTestCase):
     def test_usernames_without_a_user_do_not_share_a_quota(self):
         accounts = Accounts(Turn(addresses=("192.0.2.1",), allocations_per_user_max=1), lambda: 0.0)
         names = ("1900000001", "1900000002", "1900000002", "1900000001:ann", "1900000002:ann")
-        self.assertEqual([accounts.take(each) is not None for each in names], [True, True, False, True, False])
+        self.assertEqual([accounts.acquire(each) is not None for each in names], [True, True, False, True, False])

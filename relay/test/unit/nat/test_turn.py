@@ -15,7 +15,7 @@ from relay.config import Config, Listener
 from relay.config.direct import Direct, Turn
 from relay.nat.ice import stun
 from relay.nat.ice.binding import AlternateAddresses, answer_at
-from relay.nat.ice.stun import Place, StunMessage
+from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn import accounts
 from relay.nat.ice.turn.allocation import Allocation
 from relay.nat.ice.turn.peer_policy import PeerPolicy
@@ -36,9 +36,9 @@ class Port:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.sent: list[tuple[bytes, Place]] = []
+        self.sent: list[tuple[bytes, HostPort]] = []
 
-    def send(self, datagrams: Sequence[bytes], place: Place) -> None:
+    def send(self, datagrams: Sequence[bytes], place: HostPort) -> None:
         self.sent += [(data, place) for data in datagrams]
 
 
@@ -51,7 +51,7 @@ class World:
         self.now = 1000.0
         self.ports: dict[int, Port] = {}
         self.allocations: dict[Any, Allocation] = {}
-        self.got: list[tuple[bytes, Place]] = []
+        self.got: list[tuple[bytes, HostPort]] = []
         self.server = TurnServer(Turn(addresses=(OWN,), **config), SECRET, self, lambda: self.now, lambda: self.now)
 
     def open(self, host: str, ports: range, count: int) -> list[tuple[Any, int]]:
@@ -119,14 +119,14 @@ class User:
     def permit(self, *hosts: str) -> int:
         return self.code(stun.CREATE_PERMISSION, {stun.XOR_PEER_ADDRESS: [(host, 1) for host in hosts]})
 
-    def bind(self, peer: Place, number: int = 0x4000) -> int:
+    def bind(self, peer: HostPort, number: int = 0x4000) -> int:
         return self.code(stun.CHANNEL_BIND, {stun.CHANNEL_NUMBER: number, stun.XOR_PEER_ADDRESS: [peer]})
 
-    def send(self, peer: Place, data: bytes) -> None:
+    def send(self, peer: HostPort, data: bytes) -> None:
         told = StunMessage(stun.SEND, stun.INDICATION, bytes(12), {stun.XOR_PEER_ADDRESS: [peer], stun.DATA: data})
         self.world.server.receive(self.world, stun.encode(told), self.place)
 
-    def sent(self) -> list[tuple[bytes, Place]]:
+    def sent(self) -> list[tuple[bytes, HostPort]]:
         """What has left its relayed port."""
         return self.world.ports[self.allocation.relayed[1]].sent
 

@@ -32,7 +32,7 @@ class MetadataCatalog:
     async def records(self, service):
         return [Record(address="127.0.0.1:4001", metadata=each) for each in self.services[service]]
 
-    async def keep(self, service, record):
+    async def register_record(self, service, record):
         self.services[service] = [record.metadata]
 
 

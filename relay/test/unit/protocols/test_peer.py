@@ -41,11 +41,11 @@ class PeerCase(SynchronousTestCase):
 
             def dataReceived(self, data: bytes) -> None:
                 """Forget it."""
-                peer.forget(data)
+                peer.discard(data)
 
             def connectionLost(self, reason: Failure) -> None:
                 """Keep what the core would hear."""
-                self.heard = peer.gone(reason)
+                self.heard = peer.transport_lost(reason)
 
         self.transport.protocol = Nobody()
         return peer
@@ -248,6 +248,6 @@ class ClosingTests(PeerCase):
     def test_core_learns_whether_close_was_clean(self):
         """An end by the peer is clean when it closed, and not when the connection broke."""
         for error, clean in ((ConnectionDone(), True), (ConnectionLost(), False), (ConnectionAborted(), False)):
-            text, heard = Peer(self.arrival, self.transport, "tcp", JsonLines()).gone(Failure(error))
+            text, heard = Peer(self.arrival, self.transport, "tcp", JsonLines()).transport_lost(Failure(error))
             self.assertEqual(heard, clean)
             self.assertIn("onnection", text)

@@ -161,7 +161,7 @@ class Session(SynchronousTestCase):
         transport.pauseProducing()
         body = b"x" * 100_000
         client.say(*(publication(str(number), body) for number in range(30)))
-        held = sum(len(each) for each in transport._held)
+        held = sum(len(each) for each in transport._buffered)
         self.assertGreater(held, 0)
         self.assertLessEqual(held, 2 * WINDOW_BYTES)
         self.assertEqual(len(world.heard), 1)

@@ -6,7 +6,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.protocols.quic.transport import HELD_MESSAGES_MAX
+from relay.protocols.quic.transport import BUFFERED_MESSAGES_MAX
 from relay.test.support.fixtures.listener import publication
 from relay.test.support.fixtures.quic import AWAY, NODE, Client, World
 from relay.wire import kinds
@@ -136,14 +136,14 @@ class Apart(SynchronousTestCase):
         world, client = self.both()
         transport = world.gate.last.peer._io
         transport.pauseProducing()
-        for _ in range(HELD_MESSAGES_MAX + 10):
+        for _ in range(BUFFERED_MESSAGES_MAX + 10):
             client.link.send_apart(encode_stream(unreliable()), None)
             world.exchange()
         world.settle()
         self.assertEqual((len(world.heard), world.port.dropped), (1, 10))
         transport.resumeProducing()
         world.settle()
-        self.assertEqual(len(world.heard), 1 + HELD_MESSAGES_MAX)
+        self.assertEqual(len(world.heard), 1 + BUFFERED_MESSAGES_MAX)
 
     def test_messages_before_hello_do_not_count(self):
         """Nothing apart counts before the session's stream has said something."""
@@ -239,8 +239,8 @@ class Resumption(SynchronousTestCase):
         world = World(tickets_max=2)
         clients = [self.first(world) for _ in range(3)]
         self.assertEqual(len(world.port.tickets), 2)
-        self.assertIsNone(world.port.tickets.take(clients[0].tickets[0].ticket))
-        self.assertIsNotNone(world.port.tickets.take(clients[2].tickets[0].ticket))
+        self.assertIsNone(world.port.tickets.pop(clients[0].tickets[0].ticket))
+        self.assertIsNotNone(world.port.tickets.pop(clients[2].tickets[0].ticket))
 
     def test_end_of_hello_is_found_in_both_encodings(self):
         """Where the hello ends, in both forms."""

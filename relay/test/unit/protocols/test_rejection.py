@@ -53,7 +53,7 @@ class LimitTests(LogCase):
         self.assertEqual((goodbye["name"], goodbye["reconnect"]), ("limit", True))
         self.assertIn("limits.connections_max", goodbye["text"])
         self.assertTrue(said[1].startswith(b"HTTP/1.1 503 "))
-        self.assertEqual((door.listener_context.open, door.listener_context.told), (1, 0))
+        self.assertEqual((door.listener_context.open, door.listener_context.rejections_open), (1, 0))
         (line,) = self.warnings
         self.assertIn("the node has reached its connection limit (limits.connections_max)", line)
         door.clock.advance(1)

@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import Limits, Secure, Timing
 from relay.config.udp import Udp
 from relay.protocols.udp.port import UdpPort
-from relay.protocols.udp.transport import HELD_BYTES_MAX, HELD_FRAMES_MAX
+from relay.protocols.udp.transport import BUFFERED_BYTES_MAX, BUFFERED_FRAMES_MAX
 from relay.test.support.fixtures.listener import Door, echo, publication
 from relay.wire import kinds
 from relay.wire import udp_packets as packets
@@ -335,7 +335,7 @@ class Talking(SynchronousTestCase):
         client = Client(post)
         client.say(publication("first"))
         post.peers[0].pause("test")
-        count = 2 * HELD_FRAMES_MAX
+        count = 2 * BUFFERED_FRAMES_MAX
         for number in range(count):
             client.link.send(encode_frame(publication(f"n{number}")))
         for _ in range(60):
@@ -343,7 +343,7 @@ class Talking(SynchronousTestCase):
             post.clock.advance(0.1)
             client.link.timer(post.clock.seconds())
         self.assertEqual(len(post.names), 1)
-        self.assertLessEqual(len(next(iter(post.port.connections.values()))._paused or ()), HELD_FRAMES_MAX)
+        self.assertLessEqual(len(next(iter(post.port.connections.values()))._paused or ()), BUFFERED_FRAMES_MAX)
         post.peers[0].resume("test")
         for _ in range(200):
             client.flush()
@@ -359,7 +359,7 @@ class Talking(SynchronousTestCase):
         peer = post.peers[0]
         peer.pause("test")
         transport = next(iter(post.port.connections.values()))
-        for number in range(2 * HELD_FRAMES_MAX):
+        for number in range(2 * BUFFERED_FRAMES_MAX):
             client.link.send(encode_frame(publication(f"n{number}")))
         for number in range(80):
             client.flush()
@@ -384,7 +384,7 @@ class Talking(SynchronousTestCase):
         client.flush()
         transport = next(iter(post.port.connections.values()))
         self.assertTrue(transport.full)
-        self.assertLess(transport._paused_bytes, HELD_BYTES_MAX + 60_000)
+        self.assertLess(transport._paused_bytes, BUFFERED_BYTES_MAX + 60_000)
 
     @given(st.lists(st.binary(max_size=80), max_size=20))
     @settings(max_examples=50, deadline=None)

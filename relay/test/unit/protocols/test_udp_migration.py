@@ -24,7 +24,7 @@ class Moving(SynchronousTestCase):
             client.say(publication("still"))
             self.assertEqual([frame.name for frame in client.frames], ["home", "away", "still"])
             transport = next(iter(post.port.connections.values()))
-            self.assertEqual((transport.place, transport.unproven, post.port.moved), (AWAY, False, 1))
+            self.assertEqual((transport.peer_address, transport.unproven, post.port.moved), (AWAY, False, 1))
 
     def test_unverified_address_gets_at_most_triple(self):
         """Until it has proven itself a new address gets three times what came from there, whatever is to be sent."""
@@ -50,7 +50,7 @@ class Moving(SynchronousTestCase):
             (old,) = client.datagrams()
             post.give(old)
             post.give(old, AWAY)
-            self.assertEqual(next(iter(post.port.connections.values())).place, HOME)
+            self.assertEqual(next(iter(post.port.connections.values())).peer_address, HOME)
 
     def test_a_challenge_that_is_lost(self):
         """It is asked again when more comes from there: a lost datagram does not leave the client on a ration."""

@@ -15,7 +15,7 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import sessions
 from relay.admin.schema.base import PAGE_MAX
 from relay.config.majula import MajulaSignaling
-from relay.dialects.majula.signaling import NAME, Signaling, moment
+from relay.dialects.majula.signaling import NAME, Signaling, to_datetime
 from relay.http.message import Headers, Request, Response
 from relay.http.site import Route
 from relay.node.compat.majula.http.auth import ApiAccess, admit, answer, guarded, reader, refusal
@@ -86,6 +86,9 @@ class SignalingApi:
             if its_realm == realm and now - at < options.offline_s:
                 found.setdefault(node, (name, at))
         return [
-            {"id": node, "name": name, "status": "online" if node in online else "offline", "last_seen": moment(at)}
+            {
+                "id": node, "name": name, "status": "online" if node in online else "offline",
+                "last_seen": to_datetime(at),
+            }
             for node, (name, at) in sorted(list(found.items())[: options.nodes_max])
         ]

@@ -90,7 +90,9 @@ class Routing(MajulaCase):
         routes.own = {"n": 1}
         for second in range(20):
             own = Edge(version=500 if second == 0 else second)
-            routes.hear("n", {"n": {"a": own}, "a": {"b": Edge(version=500)}, "b": {"a": Edge(version=second)}}, second)
+            routes.merge(
+                "n", {"n": {"a": own}, "a": {"b": Edge(version=500)}, "b": {"a": Edge(version=second)}}, second
+            )
         routes.find(20)
         self.assertEqual(list(routes.hops), ["n", "a", "b"])
 

@@ -244,8 +244,8 @@ class Registers(MajulaCase):
     def test_seen_cache_is_bounded(self) -> None:
         """What is remembered is bounded in time and in number."""
         seen = DuplicateFilter(5, 4)
-        self.assertEqual([seen.again("a", at) for at in (0, 4, 9, 20)], [False, True, True, False])
-        self.assertEqual([seen.again(each, 20) for each in "bcdea"], [False] * 5)
+        self.assertEqual([seen.is_duplicate("a", at) for at in (0, 4, 9, 20)], [False, True, True, False])
+        self.assertEqual([seen.is_duplicate(each, 20) for each in "bcdea"], [False] * 5)
 
     def test_conflicting_settings_are_reported(self) -> None:
         """Mistakes across settings."""

@@ -199,7 +199,7 @@ class Publishing(SynchronousTestCase):
 
     def test_response_topics_are_private(self) -> None:
         """A client that asks for it has topics for answers, to which nobody else may subscribe."""
-        client = self.node.connected("a", V5, properties={wire.WANTS_RESPONSES: 1})
+        client = self.node.connected("a", V5, properties={wire.REQUEST_RESPONSE_INFO: 1})
         topic = client.welcome[3][wire.RESPONSES]
         client.subscribe(f"{topic}#")
         other = self.node.connected("b", V5)
