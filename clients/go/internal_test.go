@@ -3,9 +3,13 @@ package relay
 import (
 	"bufio"
 	"context"
+	"crypto/sha1"
+	"encoding/base64"
 	"errors"
+	"fmt"
 	"io"
 	"net"
+	"net/http"
 	"testing"
 	"time"
 
@@ -144,5 +148,37 @@ func TestUnknownAndInvalidFrames(t *testing.T) {
 	var reason *CloseError
 	if err := <-closed; !errors.As(err, &reason) || reason.Reason != "novel" {
 		t.Errorf("closed with %v", err)
+	}
+}
+
+// TestTruncatedWebSocketMessage cuts the connection at every byte of a message.
+func TestTruncatedWebSocketMessage(t *testing.T) {
+	frame, err := (&wire.Frame{Kind: wire.Event, Name: "a", Body: make([]byte, 600)}).Append(nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	message := append([]byte{0x82, 126, byte(len(frame) >> 8), byte(len(frame))}, frame...)
+	for size := 0; size <= len(message); size++ {
+		near, far := net.Pipe()
+		go func() {
+			defer far.Close()
+			if request, err := http.ReadRequest(bufio.NewReader(far)); err == nil {
+				accept := sha1.Sum([]byte(request.Header.Get("Sec-WebSocket-Key") + "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"))
+				fmt.Fprintf(far, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"+
+					"Sec-WebSocket-Protocol: %s\r\nSec-WebSocket-Accept: %s\r\n\r\n%s",
+					wire.Subprotocol, base64.StdEncoding.EncodeToString(accept[:]), message[:size])
+			}
+		}()
+		s := server{scheme: "ws", address: "node.invalid", path: "/"}
+		ws, err := openWebSocket(context.Background(), near, near, s, &options{maxFrameBytes: 1 << 20})
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, err = ws.read()
+		ws.close()
+		// A malformed frame would make the client abandon its session.
+		if (err == nil) != (size == len(message)) || errors.Is(err, wire.ErrMalformed) {
+			t.Errorf("after %d of %d bytes, the error is %v", size, len(message), err)
+		}
 	}
 }

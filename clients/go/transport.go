@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"sync/atomic"
@@ -121,9 +122,21 @@ type webSocket struct {
 	buffer []byte
 }
 
+// unexpectedEOF hides io.EOF from the WebSocket library, which would take it for the end of the message that it is
+// reading, and return that message truncated. A WebSocket that ends properly ends with a close frame instead.
+type unexpectedEOF struct{ net.Conn }
+
+func (c unexpectedEOF) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if errors.Is(err, io.EOF) {
+		err = io.ErrUnexpectedEOF
+	}
+	return n, err
+}
+
 // openWebSocket performs the handshake on conn, which is already secured if the URL calls for it.
 func openWebSocket(ctx context.Context, raw, conn net.Conn, s server, o *options) (transport, error) {
-	reuse := func(context.Context, string, string) (net.Conn, error) { return conn, nil }
+	reuse := func(context.Context, string, string) (net.Conn, error) { return unexpectedEOF{conn}, nil }
 	client := &http.Client{
 		Transport:     &http.Transport{DialContext: reuse, DialTLSContext: reuse},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
