@@ -57,12 +57,12 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
         del os.environ["RELAY_API__THIS_MACHINE"]
     batch = cost_us["batch"] / cost_us["relay, batch"]
     return [
-        Measurement("publish over HTTP, one request each", cost_us["http"], "µs", most=HTTP_US_MAX),
-        *(Measurement("the same over gRPC", cost_us[name], "µs") for name in ("grpc",) if name in cost_us),
-        Measurement("the same over relay's protocol, one at a time", cost_us["relay"], "µs"),
-        Measurement(f"publish over HTTP, {BATCH} in a batch", cost_us["batch"], "µs"),
-        Measurement(f"the same over relay's protocol, {BATCH} at a time", cost_us["relay, batch"], "µs"),
-        Measurement("a batch against the same over relay's protocol", batch, "times", most=BATCH_RATIO_MAX),
+        Measurement("publish over HTTP, one message per request", cost_us["http"], "µs", most=HTTP_US_MAX),
+        *(Measurement("publish over gRPC, one per call", cost_us[name], "µs") for name in ("grpc",) if name in cost_us),
+        Measurement("publish over relay's protocol, one at a time", cost_us["relay"], "µs"),
+        Measurement(f"publish over HTTP, {BATCH} per batch", cost_us["batch"], "µs"),
+        Measurement(f"publish over relay's protocol, {BATCH} at a time", cost_us["relay, batch"], "µs"),
+        Measurement("cost of HTTP batches relative to relay's protocol", batch, "times", most=BATCH_RATIO_MAX),
     ]
 
 
@@ -148,7 +148,7 @@ def _await(link: socket.socket, dialect: BinaryStream, kind: int, count: int) ->
     while count:
         data = link.recv(RECEIVED)
         if not data:
-            raise RelayError("the node has closed the connection")
+            raise RelayError("the node closed the connection")
         for message in dialect.receive(data):
             if message.kind == kinds.ERROR:
                 raise RelayError(message.body.decode())

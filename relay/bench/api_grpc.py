@@ -46,6 +46,6 @@ class Link:
                 if isinstance(event, DataReceived):
                     self._engine.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
                 elif isinstance(event, TrailersReceived) and (b"grpc-status", b"0") not in event.headers:
-                    raise RelayError(f"the node answers {event.headers}")
+                    raise RelayError(f"unexpected response from the node: {event.headers}")
                 elif isinstance(event, StreamEnded):
                     return

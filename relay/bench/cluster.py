@@ -57,7 +57,7 @@ def measure(reactor: str, seconds: float, rounds: int) -> list[Measurement]:
     """Run all cluster benchmarks, for ``seconds`` per measurement. Raises ``LoadFailed``."""
     reason = generator()[1]
     if reason:
-        raise LoadFailed(f"this needs the compiled generator: {reason}")
+        raise LoadFailed(f"this benchmark needs the compiled generator: {reason}")
     with contextlib.ExitStack() as stack:
         sides = _nats(stack)
         sides |= {"one node": [stack.enter_context(node(reactor))], "two nodes": stack.enter_context(nodes(reactor))}
@@ -109,7 +109,7 @@ def _nats(stack: contextlib.ExitStack) -> dict[str, Servers]:
     try:
         program = str(go_program(NATS, NATS_VERSION))
     except LoadFailed as error:
-        sys.stderr.write(f"relay: without nats-server: {error}\n")
+        sys.stderr.write(f"relay: skipping nats-server: {error}\n")
         return {}
     routes = [f"nats://127.0.0.1:{free_port()}" for _ in range(2)]
 
@@ -128,7 +128,7 @@ def _nats(stack: contextlib.ExitStack) -> dict[str, Servers]:
 def _run(loads: list[Load], servers: Servers) -> Result:
     result = run_all(loads, [each.pid for each in servers])
     if result.errors or not result.cpu_us:
-        raise LoadFailed(f"{loads[0].workload}: {result.first_error or 'nothing arrived'}")
+        raise LoadFailed(f"{loads[0].workload}: {result.first_error or 'no messages arrived'}")
     return result
 
 
@@ -150,9 +150,9 @@ def _pushes(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Meas
 
     return [
         *(Measurement(f"push, 50 in flight: {name}", median(costs[name]), "µs") for name in reversed(sides)),
-        Measurement("  between nodes more than on one", more(costs), "µs", PUSH_MORE_US_MAX),
-        *(Measurement(f"push, 1000 a second, p50: {name}", median(latencies[name]), "ms") for name in reversed(sides)),
-        Measurement("  between nodes later than on one", more(latencies), "ms", PUSH_LATER_MS_MAX),
+        Measurement("  extra CPU time with two nodes", more(costs), "µs", PUSH_MORE_US_MAX),
+        *(Measurement(f"push at 1000/s, p50: {name}", median(latencies[name]), "ms") for name in reversed(sides)),
+        Measurement("  extra latency with two nodes", more(latencies), "ms", PUSH_LATER_MS_MAX),
     ]
 
 
@@ -176,7 +176,7 @@ def _durable(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Mea
         cost = median(each.cpu_us or 0.0 for each in found[count])
         rate: dict[str, Any] = {"rate": median(each.rate for each in found[count])}
         measurements.append(
-            Measurement(f"durable publication, {rate['rate']:,.0f} a second: {name}", cost, "µs", limit, rate)
+            Measurement(f"durable publication, {rate['rate']:,.0f} per second: {name}", cost, "µs", limit, rate)
         )
     return measurements
 
@@ -187,8 +187,8 @@ def _interest(rounds: int) -> list[Measurement]:
         interest.put((CHANNEL, "default", f"room.number.{number}"), HERE)
     step_times = [_sync_interest(interest) for _ in range(rounds)]
     return [
-        Measurement(f"{CHANNELS:,} channels told to a new node", median(map(sum, step_times)), "s", SYNC_S_MAX),
-        Measurement("  the longest step", median(map(max, step_times)) * 1000, "ms", STEP_MS_MAX),
+        Measurement(f"time to send {CHANNELS:,} channels to a new node", median(map(sum, step_times)), "s", SYNC_S_MAX),
+        Measurement("  longest single step", median(map(max, step_times)) * 1000, "ms", STEP_MS_MAX),
     ]
 
 
@@ -212,5 +212,5 @@ def _sync_interest(interest: LocalInterest) -> list[float]:
             directory.take(known, *read_have(frame, at, end), reset)
         steps += [sent - started_at, time.thread_time() - sent]
     if len(known.bits) != CHANNELS:
-        raise LoadFailed(f"{len(known.bits)} of {CHANNELS} channels have arrived")
+        raise LoadFailed(f"only {len(known.bits)} of {CHANNELS} channels arrived")
     return steps

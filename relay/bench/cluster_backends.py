@@ -70,8 +70,8 @@ def table(results: dict[str, Any]) -> Iterator[str]:
     for line in lines:
         yield "  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip()
     for engine in results["missing"]:
-        yield f"{engine}: left out; it needs {ENGINES[engine]}, and for Redis the redis extra"
-    yield "ok: nothing was lost" if results["ok"] else "NOT ok"
+        yield f"{engine}: skipped; it needs {ENGINES[engine]} (Redis also needs the redis extra)"
+    yield "ok: no messages were lost" if results["ok"] else "NOT ok"
 
 
 @contextlib.contextmanager

@@ -159,8 +159,8 @@ def _measurements(name: str, rounds: list[list[float]], minimum: float) -> list[
     to_own, to_pure = (statistics.median([each[side] / each[0] for each in rounds]) for side in (1, 2))
     return [
         Measurement(name, dialect, "µs", beside={"rounds": rounds}),
-        Measurement(f"  to relay's own, {own:.3g} µs", to_own, "times", least=minimum),
-        Measurement(f"  to relay's own without compiled code, {pure:.3g} µs", to_pure, "times"),
+        Measurement(f"  speed relative to relay's protocol ({own:.3g} µs)", to_own, "times", least=minimum),
+        Measurement(f"  speed relative to relay's protocol in pure Python ({pure:.3g} µs)", to_pure, "times"),
     ]
 
 

@@ -36,8 +36,8 @@ from relay.bench.workloads import loads
 
 RATE_MIN: Final = 0.6
 P50_MAX: Final = 1.5
-MANY: Final = "durable publish, many publishers, to bare commits"
-ONE: Final = "durable publish, one publisher, p50 to a bare commit"
+MANY: Final = "durable publish, many publishers, rate relative to plain SQLite"
+ONE: Final = "durable publish, one publisher, p50 relative to plain SQLite"
 BARE_S: Final = 0.7
 MANY_S: Final = 1.5
 ONE_S: Final = 1.0
@@ -174,10 +174,10 @@ def measure(server: Server, transport: str, seconds: float, payload: int, **opti
         "bare_p50_ms": [each.bare_one.p50_ms for each in rounds],
     }  # fmt: skip
     return [
-        Measurement("durable publications, answered", _middle(rates), "/s"),
-        Measurement("messages in a commit of the node", _middle([each.batch for each in rounds]), ""),
-        Measurement("bare SQLite in commits as large", _middle([each.bare.rate for each in rounds]), "/s"),
-        Measurement("processor time of the node for each", _middle([each.many.cpu_us or 0.0 for each in rounds]), "µs"),
+        Measurement("durable publications acknowledged", _middle(rates), "/s"),
+        Measurement("messages per commit", _middle([each.batch for each in rounds]), ""),
+        Measurement("plain SQLite with the same commit size", _middle([each.bare.rate for each in rounds]), "/s"),
+        Measurement("node CPU time per publication", _middle([each.many.cpu_us or 0.0 for each in rounds]), "µs"),
         Measurement(MANY, _middle(ratios), "x", None, many, RATE_MIN),
         Measurement(ONE, _middle(waits), "x", P50_MAX, one),
     ]

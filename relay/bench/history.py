@@ -199,10 +199,10 @@ def measure(seconds: float) -> list[Measurement]:
     rounds = max(5, int(seconds / 4 / 0.08))
     for members, answered in ((0, False), (1, False), (1, True), (100, False)):
         found = cost(members, answered, rounds)
-        case = f"{members} member{'' if members == 1 else 's'}, {'answered' if answered else 'not answered'}"
+        case = f"{members} subscriber{'' if members == 1 else 's'}, {'acked' if answered else 'unacked'}"
         measurements.append(
             Measurement(f"history in memory, {case}", found.more_us, "µs more", COST_US_MAX, attrs.asdict(found))
         )
-        name = f"without history, {case}, to a node that keeps none"
+        name = f"plain channel, {case}, vs. node without history"
         measurements.append(Measurement(name, found.plain_ratio, "x", PLAIN_RATIO_MAX))
     return measurements

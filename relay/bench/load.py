@@ -115,7 +115,7 @@ def generator() -> tuple[list[str], str]:
         the Go generator was chosen.
     """
     if not SOURCE.is_dir():
-        return _python(), "the sources of the compiled generator are in relay's repository only"
+        return _python(), "the compiled generator needs a checkout of relay's repository"
     # The program is named after its sources, so that checkouts of different revisions can share a build directory.
     sources = b"".join(each.read_bytes() for each in sorted([*SOURCE.glob("*.go"), SOURCE / "go.mod"]))
     program = BINARY.with_name(f"{BINARY.name}-{hashlib.sha256(sources).hexdigest()[:12]}")
@@ -214,7 +214,7 @@ def run_all(
                     progress(last["progress"]["at_s"], last["progress"]["rate"])
             if process.wait() or "rate" not in last:
                 assert process.stderr is not None
-                raise LoadFailed(process.stderr.read().strip()[:500] or "the generator ended without a result")
+                raise LoadFailed(process.stderr.read().strip()[:500] or "the generator exited without a result")
             results.append(last)
     finally:
         for process in started:

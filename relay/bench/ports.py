@@ -36,7 +36,7 @@ def free_port() -> int:
         except OSError:
             continue  # locked or in use
         return port
-    raise OSError(f"no port from {PORTS.start} to {PORTS.stop} is left")
+    raise OSError(f"no free port between {PORTS.start} and {PORTS.stop}")
 
 
 @functools.cache

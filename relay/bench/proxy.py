@@ -70,19 +70,19 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
         large = _turns(nodes, turn_s, "/large", "-c", "2")
         changed = {driver: _changes(nodes[driver], ports, same[driver][0]) for driver in DRIVERS}
     measurements = []
-    for kind, rounds in (("the same request", same), ("every request another", varied)):
+    for kind, rounds in (("identical requests", same), ("varied requests", varied)):
         for driver, (rate, cost_s) in rounds.items():
             measurements.append(Measurement(f"{kind}, {driver} ({cost_s * 1e6:.0f} µs each)", rate / 1000, "k/s"))
         ratio = rounds["nginx"][1] / rounds["builtin"][1]
         measurements.append(
-            Measurement(f"{kind}, builtin against nginx, by processor time", ratio, "times", least=RATIO_MIN)
+            Measurement(f"{kind}, builtin relative to nginx, by CPU time", ratio, "times", least=RATIO_MIN)
         )
     for driver, (_, cost_s) in large.items():
         measurements.append(
-            Measurement(f"answers of 16 MiB, {driver}, by processor time", LARGE_BYTES / cost_s / 1e9, "GB/s")
+            Measurement(f"16 MiB responses, {driver}, by CPU time", LARGE_BYTES / cost_s / 1e9, "GB/s")
         )
     for driver, load in changed.items():
-        name = f"failed of {load.requests} during {CHANGES} changes, {driver}"
+        name = f"failures in {load.requests} requests during {CHANGES} table changes, {driver}"
         measurements.append(Measurement(name, load.failed, "requests", most=None if driver == "nginx" else 0))
     return measurements
 

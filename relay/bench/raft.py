@@ -133,7 +133,7 @@ def _command(process: subprocess.Popen[str], command: str) -> dict[str, Any]:
     process.stdin.flush()
     line = process.stdout.readline()
     if not line:
-        raise ConfigError(f"a node ended with status {process.wait(ANSWER_S)}")
+        raise ConfigError(f"a node exited with status {process.wait(ANSWER_S)}")
     answer: dict[str, Any] = json.loads(line)
     return answer
 
@@ -160,7 +160,7 @@ def _sections(at: Path) -> list[dict[str, Any]]:
 def _check_generator() -> None:
     reason = generator()[1]
     if reason:
-        raise ToolNotInstalled(f"only the compiled generator writes keys: {reason}")
+        raise ToolNotInstalled(f"writing keys needs the compiled generator: {reason}")
 
 
 @contextlib.contextmanager
@@ -327,8 +327,8 @@ def _median(found: list[dict[str, Any]]) -> dict[str, Any]:
 def table(results: dict[str, Any]) -> list[str]:
     """Format the results as lines of a text table."""
     lines = [
-        f"{'outstanding':>11}  {'server':12} {'commits/s':>10} {'least':>9} {'most':>9} {'p50 ms':>8} {'p99 ms':>8} "
-        f"{'µs of CPU each, three nodes':>28}"
+        f"{'outstanding':>11}  {'server':12} {'commits/s':>10} {'min':>9} {'max':>9} {'p50 ms':>8} {'p99 ms':>8} "
+        f"{'CPU µs per commit, 3 nodes':>28}"
     ]
     lines += [
         f"{row['outstanding']:11}  {row['server']:12} {row['rate']:10,.0f} {row['rate_min']:9,.0f} "
@@ -336,5 +336,5 @@ def table(results: dict[str, Any]) -> list[str]:
         + (f"  {row['errors']} errors: {row['first_error']}" if row["errors"] else "")
         for row in results["rows"]
     ]
-    lines += [f"{name}: missing: {reason}" for name, reason in results["missing"].items()]
+    lines += [f"{name}: skipped: {reason}" for name, reason in results["missing"].items()]
     return lines

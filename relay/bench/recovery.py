@@ -155,9 +155,9 @@ def recovery(server: Server, rounds: int = 7) -> list[Measurement]:
             cpu[kind].append((cpu_s(server.pid) - before) * 1000)
     measurements = []
     for kind, times in found.items():
-        name = f"recovery of {PUBLICATIONS:,}, {kind}"
+        name = f"recovery of {PUBLICATIONS:,} messages, {kind}"
         measurements.append(Measurement(name, statistics.median(times), "ms", RECOVERY_MS_MAX, {"all_ms": times}))
-        measurements.append(Measurement(f"{name}: processor time of the node", statistics.mean(cpu[kind]), "ms"))
+        measurements.append(Measurement(f"{name}: node CPU time", statistics.mean(cpu[kind]), "ms"))
     return measurements
 
 
@@ -204,7 +204,7 @@ def queues(reactor: str) -> list[Measurement]:
         megabytes = resident_bytes(server.pid) / 2**20
     details = {"node_cpu_s": cpu, "empty": empty}
     return [
-        Measurement(f"start with {QUEUES:,} queues, to the first delivery", elapsed_s, "s", START_S_MAX, details),
-        Measurement("the same, processor time of the node", cpu, "s", START_S_MAX),
-        Measurement("resident then", megabytes, "MB", RSS_MB_MAX, {"empty_mb": empty["mb"]}),
+        Measurement(f"start-up with {QUEUES:,} queues, until the first delivery", elapsed_s, "s", START_S_MAX, details),
+        Measurement("node CPU time during start-up", cpu, "s", START_S_MAX),
+        Measurement("resident memory", megabytes, "MB", RSS_MB_MAX, {"empty_mb": empty["mb"]}),
     ]

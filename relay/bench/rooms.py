@@ -58,7 +58,9 @@ async def _measurements(server: Server, transport: str, seconds: float) -> list[
         before, started_at = cpu_s(server.pid), time.monotonic()
         await asyncio.sleep(seconds)
         percent = 100 * (cpu_s(server.pid) - before) / (time.monotonic() - started_at)
-    measurements = [Measurement(f"{PLAYERS} players by {transport}", percent, "% of a core", most=CORE_PERCENT_MAX)]
+    measurements = [
+        Measurement(f"node CPU with {PLAYERS} players over {transport}", percent, "% of a core", most=CORE_PERCENT_MAX)
+    ]
     if transport == "ws":
         return measurements
     port = int(url.partition("?")[0].rpartition(":")[2])
@@ -68,11 +70,11 @@ async def _measurements(server: Server, transport: str, seconds: float) -> list[
             await asyncio.sleep(seconds)
             percent = 100 * (time.process_time() - used) / (time.monotonic() - started_at)
     delays = sorted(game.delays)
-    name = f"input to the others' picture by {transport}, {len(delays)} times,"
+    name = f"input latency to other players over {transport}, {len(delays)} samples,"
     return [
         *measurements, Measurement(f"{name} p50", 1000 * delays[len(delays) // 2], "ms"),
         Measurement(f"{name} p99", 1000 * delays[len(delays) * 99 // 100], "ms", most=P99_MS_MAX),
-        Measurement("meanwhile the players' process; near 100 it adds to the delay", percent, "% of a core"),
+        Measurement("CPU of the players' process (adds latency when near 100)", percent, "% of a core"),
     ]  # fmt: skip
 
 

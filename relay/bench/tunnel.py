@@ -34,8 +34,8 @@ ROUNDS: Final = 3
 RELAY: Final = (sys.executable, "-c", "from relay.cli.main import main; main()")
 LOADS: Final = (
     ("one stream", ("/large", "-c", "1"), LARGE_BYTES * 8 / 1e9, "Gbit/s", 2.9),
-    ("requests on 32 kept connections", ("/",), 1e-3, "k/s", 10.0),
-    ("requests with a connection each", ("/", "-H", "Connection: close"), 1e-3, "k/s", 3.2),
+    ("requests on 32 keep-alive connections", ("/",), 1e-3, "k/s", 10.0),
+    ("requests with a new connection each", ("/", "-H", "Connection: close"), 1e-3, "k/s", 3.2),
 )
 """The loads to run.
 
@@ -71,7 +71,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
                     Measurement(f"{name}, {label}", rate, unit, least=minimum if label == "relay" else None)
                 )
                 for side, value in zip(("server", "client"), per_core_rates, strict=False):
-                    measurements.append(Measurement(f"    its {side} on one core, by processor time", value, unit))
+                    measurements.append(Measurement(f"    tunnel {side} per core, by CPU time", value, unit))
     return measurements
 
 
@@ -80,7 +80,7 @@ def _turn(setup: TunnelSetup, seconds: int, arguments: tuple[str, ...]) -> list[
     before = [cpu_s(pid) for pid in setup.pids]
     load = counted(start_wrk(setup.port, seconds, *arguments))
     if not load.requests:
-        raise ConfigError(f"no request ended within {seconds} s: the machine is too busy; increase --seconds")
+        raise ConfigError(f"no request completed within {seconds} s: the machine is too busy; increase --seconds")
     if load.failed:
         raise ConfigError(f"{load.failed} of {load.requests} requests failed")
     spent = [max(cpu_s(pid) - started_at, 0.01) for pid, started_at in zip(setup.pids, before, strict=True)]

@@ -91,7 +91,7 @@ class TurnClient:
                 time.sleep(1.0)
                 continue
             return answer
-        raise Unavailable("the TURN server does not answer")
+        raise Unavailable("the TURN server did not respond")
 
 
 @contextmanager
@@ -166,13 +166,15 @@ def _measure(name: str, reactor: str, seconds: float, payload: int, allocations:
         add(CLIENTS)
         before = resident_bytes(server.pid)
         add(allocations)
-        yield Measurement(f"{name}: an allocation", (resident_bytes(server.pid) - before) / allocations, "bytes", limit)
+        yield Measurement(
+            f"{name}: memory per allocation", (resident_bytes(server.pid) - before) / allocations, "bytes", limit
+        )
         for burst, label in ((1, "one at a time"), (IN_FLIGHT, f"{IN_FLIGHT} in flight")):
             used = cpu_s(server.pid)
             relayed = _echo(clients[:CLIENTS], peer, payload, seconds, burst) / 1000
             per_core = relayed / max(0.01, cpu_s(server.pid) - used)
             yield Measurement(f"{name}, {label}: relayed", relayed / seconds, "k packets/s")
-            yield Measurement(f"{name}, {label}: for a second of its core", per_core, "k packets/s", least=minimum)
+            yield Measurement(f"{name}, {label}: relayed per CPU second", per_core, "k packets/s", least=minimum)
 
 
 def measure(reactor: str, seconds: float, payload: int | None, allocations: int | None) -> list[Measurement]:

@@ -53,7 +53,7 @@ def counted(wrk: subprocess.Popen[str]) -> WrkResult:
     output = wrk.communicate()[0]
     requests, rate = re.search(r"(\d+) requests in", output), re.search(r"Requests/sec: +([\d.]+)", output)
     if requests is None or rate is None:
-        raise ConfigError(f"wrk has failed: {output}")
+        raise ConfigError(f"wrk failed: {output}")
     failed = re.findall(r"(?:connect|read|write|timeout|responses:) (\d+)", output)
     return WrkResult(int(requests[1]), sum(map(int, failed)), int(requests[1]) / max(float(rate[1]), 1e-9))
 

@@ -171,19 +171,19 @@ class Reached(SynchronousTestCase):
         for name in ("MANY_S", "ONE_S", "BARE_S"):
             self.patch(durable, name, 0.4)
         found = self.figures("durable", "--connections", "8", "--window", "40", "--seconds", "1")
-        ratio = found["durable publish, many publishers, to bare commits"]
+        ratio = found["durable publish, many publishers, rate relative to plain SQLite"]
         self.assertEqual((len(ratio["beside"]["ratios"]), ratio["beside"]["errors"], ratio["least"]), (3, 0, 0.6))
         self.assertEqual(ratio["met"], ratio["value"] >= 0.6)
         for batch in ratio["beside"]["batches"]:
             self.assertTrue(1 <= batch <= 40, batch)
-        self.assertGreater(found["durable publish, one publisher, p50 to a bare commit"]["value"], 0)
+        self.assertGreater(found["durable publish, one publisher, p50 relative to plain SQLite"]["value"], 0)
 
     def test_stored_data_is_recovered(self):
         """All publications are recovered, and a message of the last queue comes out of a node that was just started."""
         self.patch(recovery, "PUBLICATIONS", 700)
         self.patch(recovery, "QUEUES", 1500)
         found = {**self.figures("recovery"), **self.figures("queues")}
-        for name in ("recovery of 700, memory", "recovery of 700, durable", "resident then"):
+        for name in ("recovery of 700 messages, memory", "recovery of 700 messages, durable", "resident memory"):
             self.assertGreater(found[name]["value"], 0)
 
     def test_api_publications_are_measured(self):

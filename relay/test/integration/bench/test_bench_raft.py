@@ -33,7 +33,7 @@ class RaftBenchTests(SynchronousTestCase):
             self.assertGreater(row["rate"], 0)
             self.assertGreater(row["cpu_us"], 0)
         lines = raft.table(figures)
-        self.assertIn("etcd: missing: not installed: etcd, etcdctl", lines[-1])
+        self.assertIn("etcd: skipped: not installed: etcd, etcdctl", lines[-1])
         self.assertEqual(len(lines), 4)
 
     def test_rounds_are_summarized_by_median(self):

@@ -171,4 +171,4 @@ class Benchmark(SynchronousTestCase):
         command = [str(Path(sys.executable).with_name("relay")), "bench", "turn", "--seconds=1", "--connections=20"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=4 * WAIT_S, check=False)
         self.assertEqual((done.returncode, done.stderr), (0, ""))
-        self.assertIn("relay: an allocation", done.stdout)
+        self.assertIn("relay: memory per allocation", done.stdout)
