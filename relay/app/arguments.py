@@ -53,16 +53,8 @@ class ArgumentDecoder:
     """
 
     __slots__ = (
-        "_body_parameter",
-        "_default",
-        "_json",
-        "_msgpack",
-        "_positional_only",
-        "_several",
-        "_type",
-        "bare",
-        "context",
-    )
+        "_body_parameter", "_default", "_json", "_msgpack", "_positional_only", "_several", "_type", "bare", "context",
+    )  # fmt: skip
 
     def __init__(self, function: Callable[..., Any], context_type: type, where: str, built_in: bool = False) -> None:
         self.context = ""

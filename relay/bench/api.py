@@ -66,14 +66,14 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
     ]
 
 
-def _cost_us(server: Server, publishers: dict[str, Publisher], turn_s: float) -> dict[str, float]:
+def _cost_us(server: Server, publishers: dict[str, Publisher], round_s: float) -> dict[str, float]:
     found: dict[str, list[float]] = {name: [] for name in publishers}
     for publisher in publishers.values():
         publisher()
     for _ in range(ROUNDS):
         for name, publisher in publishers.items():
             count = 0
-            before, end = cpu_s(server.pid), time.monotonic() + turn_s
+            before, end = cpu_s(server.pid), time.monotonic() + round_s
             while time.monotonic() < end:
                 count += publisher()
             found[name].append((cpu_s(server.pid) - before) / count * 1e6)

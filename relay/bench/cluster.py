@@ -135,14 +135,15 @@ def _run(loads: list[Load], servers: Servers) -> Result:
 def _pushes(sides: dict[str, Servers], seconds: float, rounds: int) -> list[Measurement]:
     costs: dict[str, list[float]] = {name: [] for name in sides}
     latencies: dict[str, list[float]] = {name: [] for name in sides}
-    for turn in range(rounds):
+    for round_number in range(rounds):
         for name, servers in sides.items():
             load = Load(
                 "push", servers[0].addresses["tcp"], "nats" if "nats" in name else "relay", 200, 50, payload=PAYLOAD,
-                seconds=seconds, warmup=0.3, user=f"u{turn}", receivers=servers[len(servers) > 1].addresses["tcp"],
+                seconds=seconds, warmup=0.3, user=f"u{round_number}",
+                receivers=servers[len(servers) > 1].addresses["tcp"],
             )  # fmt: skip
             costs[name].append(_run([load], servers).cpu_us or 0.0)
-            paced = attrs.evolve(load, connections=10, rate=1000.0, user=f"p{turn}")
+            paced = attrs.evolve(load, connections=10, rate=1000.0, user=f"p{round_number}")
             latencies[name].append(_run([paced], servers).latency_us["p50"] / 1000)
 
     def more(found: dict[str, list[float]]) -> float:
@@ -197,15 +198,15 @@ def _sync_interest(interest: LocalInterest) -> list[float]:
 
     Return the CPU time of each send and receive step.
     """
-    telling, known, directory = (
+    announcer, known, directory = (
         InterestCursor(interest, 0, 0),
         PeerInterest(1),
         InterestDirectory(lambda key, occupied: None),
     )
     steps = []
-    while not telling.done:
+    while not announcer.done:
         started_at = time.thread_time()
-        version, changes, reset = telling.next()
+        version, changes, reset = announcer.next()
         frame = frame_of([have_record(version, changes, reset=reset)])
         sent = time.thread_time()
         for _, _, at, end in records_of(frame):

@@ -125,9 +125,9 @@ async def _loads(
     rows = []
     for name, (window, operation) in loads.items():
         warm = len(await _drive(operation, window, warmup))
-        before, started_at = _spent(nodes, broker), time.monotonic()
+        before, started_at = _cpu_times(nodes, broker), time.monotonic()
         times = sorted(await _drive(operation, window, seconds))
-        elapsed_s, after = time.monotonic() - started_at, _spent(nodes, broker)
+        elapsed_s, after = time.monotonic() - started_at, _cpu_times(nodes, broker)
         done = len(times) * (len(others) if name == "events" else 1)
         expected = done + warm * len(others) if name == "events" else 0
         for _ in range(int(START_S * 100)):
@@ -165,5 +165,5 @@ async def _drive(operation: Callable[[], Awaitable[object]], window: int, second
     return times
 
 
-def _spent(nodes: Sequence[Server], broker: Server | None) -> tuple[float, float]:
+def _cpu_times(nodes: Sequence[Server], broker: Server | None) -> tuple[float, float]:
     return sum(cpu_s(each.pid) for each in nodes), 0.0 if broker is None else cpu_s(broker.pid)

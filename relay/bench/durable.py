@@ -140,8 +140,8 @@ def one_round(server: Server, bare: BaselineStore, transport: str, seconds: floa
     address = server.addresses[transport]
     (load,) = loads("durable", address, **{**options, "seconds": seconds, "warmup": 0.3})  # type: ignore[arg-type]  # by name
     many = run(load, server.pid, marked=lambda _: counts.append(counted(server)))
-    (commits, messages), (commits_then, messages_then) = counts
-    batch = (messages_then - messages) / max(1, commits_then - commits)
+    (commits, messages), (commits_after, messages_after) = counts
+    batch = (messages_after - messages) / max(1, commits_after - commits)
     baseline = bare.commits(max(1, round(batch)), BARE_S)
     single_options = {**options, "seconds": ONE_S, "warmup": 0.1, "connections": 1, "window": 1, "channels": 1}
     (load,) = loads("durable", address, **single_options)  # type: ignore[arg-type]  # by name, as above
@@ -174,14 +174,14 @@ def measure(server: Server, transport: str, seconds: float, payload: int, **opti
         "bare_p50_ms": [each.bare_one.p50_ms for each in rounds],
     }  # fmt: skip
     return [
-        Measurement("durable publications acknowledged", _middle(rates), "/s"),
-        Measurement("messages per commit", _middle([each.batch for each in rounds]), ""),
-        Measurement("plain SQLite with the same commit size", _middle([each.bare.rate for each in rounds]), "/s"),
-        Measurement("node CPU time per publication", _middle([each.many.cpu_us or 0.0 for each in rounds]), "µs"),
-        Measurement(MANY, _middle(ratios), "x", None, many, RATE_MIN),
-        Measurement(ONE, _middle(waits), "x", P50_MAX, one),
+        Measurement("durable publications acknowledged", _median(rates), "/s"),
+        Measurement("messages per commit", _median([each.batch for each in rounds]), ""),
+        Measurement("plain SQLite with the same commit size", _median([each.bare.rate for each in rounds]), "/s"),
+        Measurement("node CPU time per publication", _median([each.many.cpu_us or 0.0 for each in rounds]), "µs"),
+        Measurement(MANY, _median(ratios), "x", None, many, RATE_MIN),
+        Measurement(ONE, _median(waits), "x", P50_MAX, one),
     ]
 
 
-def _middle(values: list[float]) -> float:
+def _median(values: list[float]) -> float:
     return statistics.median(values)

@@ -45,7 +45,7 @@ def serve(reactor_name: str, port: int) -> None:
     reactor: Any = installed
     factory: Any = protocol.Factory.forProtocol
 
-    class Back(protocol.Protocol):
+    class Echo(protocol.Protocol):
         """Echoes each read with one write."""
 
         def dataReceived(self, data: bytes) -> None:
@@ -53,7 +53,7 @@ def serve(reactor_name: str, port: int) -> None:
             assert self.transport is not None
             self.transport.write(data)
 
-    reactor.listenTCP(port, factory(Back), 4096, "127.0.0.1")
+    reactor.listenTCP(port, factory(Echo), 4096, "127.0.0.1")
     reactor.run()
 
 

@@ -75,7 +75,7 @@ def measure(reactor: str, report: Callable[[str], object], size: int = SIZE) -> 
             hashed = time.monotonic()
             sender[0].until("sent")
             ended, spent = time.monotonic(), cpu_s(server.pid) - spent
-        wrong = _hash(at / "in" / NAME) != digest
+        corrupt = _hash(at / "in" / NAME) != digest
         report(f"sending it again, killing a process {KILLS} times")
         before = _read_bytes(server.pid)
         with _pair(server, at) as (sender, receiver):
@@ -85,14 +85,14 @@ def measure(reactor: str, report: Callable[[str], object], size: int = SIZE) -> 
                 side[0].kill()
                 side[0] = start(server, at)
             sender[0].until("sent")
-        twice = (_read_bytes(server.pid) - before - size) / KILLS / 2**20
-        wrong_after_kills = _hash(at / "in" / NAME) != digest
+        resent_mib = (_read_bytes(server.pid) - before - size) / KILLS / 2**20
+        corrupt_after_kills = _hash(at / "in" / NAME) != digest
     return [
         Measurement(f"{size_label}, from offer to disk", size / (ended - hashed) / 1e6, "MB/s", least=RATE_MIN),
         Measurement("including the sender's start-up and hashing", size / (ended - started_at) / 1e6, "MB/s"),
         Measurement("node throughput per core, by CPU time", size / max(spent, 0.01) / 1e6, "MB/s"),
-        Measurement(f"data resent per kill ({KILLS} kills, alternating sides)", twice, "MiB", most=RESENT_MAX),
-        Measurement("files with a wrong SHA-256 (out of 2)", wrong + wrong_after_kills, "", most=0),
+        Measurement(f"data resent per kill ({KILLS} kills, alternating sides)", resent_mib, "MiB", most=RESENT_MAX),
+        Measurement("files with a wrong SHA-256 (out of 2)", corrupt + corrupt_after_kills, "", most=0),
     ]  # fmt: skip
 
 

@@ -159,9 +159,13 @@ class Cost:
 
 def cost(members: int, answered: bool, rounds: int) -> Cost:
     """Measure the three cases with ``members`` subscribers, and with acknowledgements if ``answered`` is true."""
-    without, keeping = Node(False), Node(True)
-    variants = ((without.receive, "plain.c"), (keeping.receive, "plain.c"), (keeping.receive, "kept.c"))
-    for node, name in ((without, "plain.c"), (keeping, "plain.c"), (keeping, "kept.c")):
+    without_history, with_history = Node(False), Node(True)
+    variants = (
+        (without_history.receive, "plain.c"),
+        (with_history.receive, "plain.c"),
+        (with_history.receive, "kept.c"),
+    )
+    for node, name in ((without_history, "plain.c"), (with_history, "plain.c"), (with_history, "kept.c")):
         node.join(name, members)
     body = os.urandom(PAYLOAD)
     found: list[list[float]] = []

@@ -186,8 +186,8 @@ def run_all(
     ``pid`` may list several server processes, whose CPU time and memory are then summed.
     """
     pids = [pid] if isinstance(pid, int) else list(pid or ())
-    ours = any(each.workload in PYTHON_ONLY or not compiled_for(each.address) for each in loads)
-    command = _python() if ours else generator()[0]
+    use_python = any(each.workload in PYTHON_ONLY or not compiled_for(each.address) for each in loads)
+    command = _python() if use_python else generator()[0]
     own_cores = cores()[1]
     started = [
         subprocess.Popen(
@@ -224,10 +224,10 @@ def run_all(
             for pipe in (process.stdout, process.stderr):
                 if pipe is not None:
                     pipe.close()
-    return _added(loads, results, cpu[1] - cpu[0] if pids else None, resident)
+    return _combine_results(loads, results, cpu[1] - cpu[0] if pids else None, resident)
 
 
-def _added(
+def _combine_results(
     loads: list[Load], results: list[dict[str, Any]], cpu: float | None, resident: int | None
 ) -> Result:  # fmt: skip
     histogram: Counter[int] = Counter()

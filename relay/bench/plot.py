@@ -70,8 +70,8 @@ def chart(
     points = [point for line in lines.values() for point in line]
     if not points:
         raise ValueError("nothing to plot")
-    across = _Axis([point[0] for point in points], log_x, LEFT, WIDTH - RIGHT)
-    up = _Axis([point[1] for point in points], log_y, HEIGHT - BOTTOM, TOP, y_range)
+    x_axis = _Axis([point[0] for point in points], log_x, LEFT, WIDTH - RIGHT)
+    y_axis = _Axis([point[1] for point in points], log_y, HEIGHT - BOTTOM, TOP, y_range)
     if y_range is not None:
         lines = {name: [(a, min(max(b, y_range[0]), y_range[1])) for a, b in line] for name, line in lines.items()}
     parts = [
@@ -79,17 +79,18 @@ def chart(
         f'viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif" font-size="12">',
         f'<rect width="{WIDTH}" height="{HEIGHT}" fill="white"/>',
         f'<text x="{WIDTH / 2}" y="22" text-anchor="middle" font-size="15">{escape(title)}</text>',
-        *_grid(across, up),
+        *_grid(x_axis, y_axis),
         f'<text x="{(LEFT + WIDTH - RIGHT) / 2}" y="{HEIGHT - BOTTOM + 38}" text-anchor="middle">{escape(x)}</text>',
         f'<text x="16" y="{(TOP + HEIGHT - BOTTOM) / 2}" text-anchor="middle" '
         f'transform="rotate(-90 16 {(TOP + HEIGHT - BOTTOM) / 2})">{escape(y)}</text>',
     ]
     for number, (name, line) in enumerate(lines.items()):
         colour = COLOURS[number % len(COLOURS)]
-        path = " ".join(f"{across.position(a):.1f},{up.position(b):.1f}" for a, b in line)
+        path = " ".join(f"{x_axis.position(a):.1f},{y_axis.position(b):.1f}" for a, b in line)
         parts.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="2"/>')
         parts += [
-            f'<circle cx="{across.position(a):.1f}" cy="{up.position(b):.1f}" r="3" fill="{colour}"/>' for a, b in line
+            f'<circle cx="{x_axis.position(a):.1f}" cy="{y_axis.position(b):.1f}" r="3" fill="{colour}"/>'
+            for a, b in line
         ]
         columns = max(3, -(-len(lines) // LEGEND_ROWS))
         left = LEFT + number % columns * (570 // columns)
@@ -99,16 +100,16 @@ def chart(
     return "\n".join([*parts, "</svg>", ""])
 
 
-def _grid(across: _Axis, up: _Axis) -> list[str]:
+def _grid(x_axis: _Axis, y_axis: _Axis) -> list[str]:
     bottom, right = HEIGHT - BOTTOM, WIDTH - RIGHT
     parts = [f'<path d="M{LEFT} {TOP}V{bottom}H{right}" fill="none" stroke="black"/>']
-    for value in across.ticks():
-        at = across.position(value)
+    for value in x_axis.ticks():
+        at = x_axis.position(value)
         if LEFT - 1 <= at <= right + 1:
             parts.append(f'<path d="M{at:.1f} {TOP}V{bottom}" stroke="#ddd"/>')
             parts.append(f'<text x="{at:.1f}" y="{bottom + 17}" text-anchor="middle">{short(value)}</text>')
-    for value in up.ticks():
-        at = up.position(value)
+    for value in y_axis.ticks():
+        at = y_axis.position(value)
         if TOP - 1 <= at <= bottom + 1:
             parts.append(f'<path d="M{LEFT} {at:.1f}H{right}" stroke="#ddd"/>')
             parts.append(f'<text x="{LEFT - 6}" y="{at + 4:.1f}" text-anchor="end">{short(value)}</text>')

@@ -61,13 +61,13 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
     missing = [each for each in ("wrk", "nginx", "haproxy") if find_executable(each) is None]
     if missing:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light haproxy")
-    ports, turn_s = (free_port(), free_port()), ceil(seconds / ROUNDS)
+    ports, round_s = (free_port(), free_port()), ceil(seconds / ROUNDS)
     with folder() as at, backend(at, ports), contextlib.ExitStack() as stack:
         nodes = {driver: stack.enter_context(_node(reactor, driver, ports[0])) for driver in DRIVERS}
         (at / "varied.lua").write_text(VARIED)
-        same = _turns(nodes, turn_s, "/")
-        varied = _turns(nodes, turn_s, "/", "-s", str(at / "varied.lua"))
-        large = _turns(nodes, turn_s, "/large", "-c", "2")
+        same = _turns(nodes, round_s, "/")
+        varied = _turns(nodes, round_s, "/", "-s", str(at / "varied.lua"))
+        large = _turns(nodes, round_s, "/large", "-c", "2")
         changed = {driver: _changes(nodes[driver], ports, same[driver][0]) for driver in DRIVERS}
     measurements = []
     for kind, rounds in (("identical requests", same), ("varied requests", varied)):
@@ -87,13 +87,13 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
     return measurements
 
 
-def _turns(nodes: dict[str, ProxyNode], turn_s: int, path: str, *arguments: str) -> dict[str, tuple[float, float]]:
+def _turns(nodes: dict[str, ProxyNode], round_s: int, path: str, *arguments: str) -> dict[str, tuple[float, float]]:
     """Return each driver's median requests per second and CPU seconds per request."""
     rounds: dict[str, list[tuple[float, float]]] = {driver: [] for driver in nodes}
     for _ in range(ROUNDS):
         for driver, node in nodes.items():
             before = cpu_s(node.server.pid)
-            load = counted(start_wrk(node.port, turn_s, path, *arguments))
+            load = counted(start_wrk(node.port, round_s, path, *arguments))
             if load.failed or not load.requests:
                 raise ConfigError(
                     f"{load.failed} of {load.requests} requests failed with {driver}: {node.server.log()}"

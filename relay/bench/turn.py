@@ -135,9 +135,9 @@ def _echo(clients: list[TurnClient], peer: socket.socket, payload: int, seconds:
                 sock = key.data
                 try:
                     for _ in range(burst * (len(clients) if sock is peer else 1)):
-                        got = sock.recvfrom(2048)
+                        received = sock.recvfrom(2048)
                         if running:
-                            sock.sendto(*got)
+                            sock.sendto(*received)
                         relayed += 1
                 except BlockingIOError:
                     pass

@@ -187,22 +187,22 @@ class WebhookSender:
             b"Relay-Signature": signature(self._secret, stamp, body).encode(),
         }
         on_post = shared.on_post
-        posting = None if on_post is None else on_post(config.name, [each.event for each in group.entries])
-        if posting is not None:
-            headers[b"traceparent"] = posting.traceparent.encode()
+        span = None if on_post is None else on_post(config.name, [each.event for each in group.entries])
+        if span is not None:
+            headers[b"traceparent"] = span.traceparent.encode()
         try:
             answer = await fetch(
                 shared.agent(), shared.clock, b"POST", config.url,
                 headers=headers, body=body, timeout_s=config.timeout_s, bytes_max=ANSWER_BYTES_MAX,
             )  # fmt: skip
         except FetchFailed as error:
-            if posting is not None:
-                posting.finish(0, str(error))
+            if span is not None:
+                span.finish(0, str(error))
             self._failed(group, str(error), refused=False)
             return
         status = answer.status
-        if posting is not None:
-            posting.finish(status)
+        if span is not None:
+            span.finish(status)
         if 200 <= status <= 299:
             self._refusals = self._pauses = 0
             self.delivered_at = shared.unix_time()

@@ -57,9 +57,9 @@ class QueueWorker:
         runtime = self._driver.runtime
         try:
             while True:
-                turn = runtime.waiter()
-                runtime.call_at(runtime.now(), partial(turn.succeed, None))
-                await turn
+                waiter = runtime.waiter()
+                runtime.call_at(runtime.now(), partial(waiter.succeed, None))
+                await waiter
                 if not self.behind:
                     return
                 delivery = self.behind.popleft()

@@ -99,13 +99,13 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
         by_ratio = max(len(frame) * self.setting.limits.inflate_ratio_max, UNPACKED_BYTES_FREE)
         return min(by_ratio, self.frame_bytes_max)
 
-    def add_pending(self, note: RequestContext) -> int:
+    def add_pending(self, context: RequestContext) -> int:
         """Record a pending request, and return the sequence number (``seq``) to use for it.
 
-        ``note`` is stored with the request. The method ``answered`` returns ``note`` when the response arrives.
+        ``context`` is stored with the request. The method ``answered`` returns ``context`` when the response arrives.
         """
         self._seq += 1
-        self.pending[self._seq] = note
+        self.pending[self._seq] = context
         return self._seq
 
     def answered(self, answer: Message) -> RequestContext | None:
@@ -150,7 +150,7 @@ def text_of(data: bytes, description: str) -> str:
         raise RemoteProtocolError(f"{description} is not UTF-8") from None
 
 
-def whole(text: str) -> int | None:
+def parse_integer(text: str) -> int | None:
     """Parse an integer in canonical decimal notation. Return None for any other text."""
     digits = text.removeprefix("-")
     if not (digits.isascii() and digits.isdigit() and len(digits) <= 20):

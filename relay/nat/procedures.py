@@ -84,7 +84,7 @@ class DirectProcedures:
         leg = self._calls.leg(ctx.session, call)
         leg.results += 1
         if leg.results <= RESULTS_MAX:
-            self._strategy_stats.note(caller, callee, method, opened)
+            self._strategy_stats.record(caller, callee, method, opened)
 
     @app.pull
     def servers(self, ctx: app.Context) -> dict[str, object]:

@@ -140,10 +140,10 @@ class SignalingService:
             accepted = await _first([Deferred.fromCoroutine(self._invite(realm, target)), *attempts])
             leg.other = accepted.session
         finally:
-            spared = leg.other if leg.call in self._of.get(caller, ()) else ""
-            self._ended(_end(leg.call), spared)
+            accepted_by = leg.other if leg.call in self._of.get(caller, ()) else ""
+            self._ended(_end(leg.call), accepted_by)
             for node in nodes:
-                self._call_remote(node, realm, spared, _end(leg.call)).addErrback(_known)
+                self._call_remote(node, realm, accepted_by, _end(leg.call)).addErrback(_known)
             if not leg.other:
                 self._remove_leg(leg)
         return self._with_local_servers(accepted)
@@ -204,12 +204,12 @@ class SignalingService:
     ) -> Callable[[], None]:
         """Handle a signaling request from another node, and return a function that cancels it."""
         if message.name == RING:
-            ringing = Deferred.fromCoroutine(self._invite(realm, handshake.read(message, CallTarget)))
-            ringing.addCallbacks(
+            invitation = Deferred.fromCoroutine(self._invite(realm, handshake.read(message, CallTarget)))
+            invitation.addCallbacks(
                 lambda invite: reply(handshake.write(kinds.REPLY, invite)),
                 lambda failure: reply(error_message(_combined_error([failure.value]), 0)),
             )
-            return ringing.cancel
+            return invitation.cancel
         if message.name == END:
             self._ended(message, session)
         else:
@@ -246,15 +246,15 @@ class SignalingService:
             raise errors.NoReceiver(f"there is no call {call!r}: the other side has left")
         self._node.push_session(leg.session, message)
 
-    def _ended(self, end: Message, spared: str) -> None:
+    def _ended(self, end: Message, accepted_by: str) -> None:
         """Handle another node's notification that a call has ended.
 
         If ``end`` has a sender, that session has left the call, so the call is ended for the other participant.
-        Otherwise, the invitation is over, and the call is ended for every invited session except ``spared``, the one
-        that accepted.
+        Otherwise, the invitation is over, and the call is ended for every invited session except ``accepted_by``, the
+        one that accepted.
         """
         for leg in list(self._calls.get(end.body.decode(), {}).values()):
-            not_chosen = not leg.calling and leg.session.id != spared
+            not_chosen = not leg.calling and leg.session.id != accepted_by
             if not_chosen if end.sender is None else leg.other == end.sender.session:
                 self._remove_leg(leg)
                 self._notify_end(leg)

@@ -184,10 +184,10 @@ class ListenerControl:
         if service is not None:
             listener_context = self._leaving[name] = self._node[CoreService].listener_contexts.pop(name)
             await maybeDeferred(service.disownServiceParent)
-            if listener_context.pages is not None:
-                listener_context.pages.stop()
-            if listener_context.calls is not None:
-                listener_context.calls.stop()
+            if listener_context.http is not None:
+                listener_context.http.stop()
+            if listener_context.grpc is not None:
+                listener_context.grpc.stop()
             self._others((name, over_s))
             # Wait briefly, so that the operator gets the response even if connected to this listener.
             self._node.reactor.callLater(ANSWER_S, self._send_away, name, over_s)

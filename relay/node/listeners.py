@@ -101,8 +101,8 @@ class ListenersService(NodeService, MultiService):
         """Close every listener's socket, but not its connections."""
         for service in self.listening.values():
             service.stop_accepting().addErrback(lambda failure: log.failure("closing a listener", failure))
-            if service.listener_context.calls is not None:
-                service.listener_context.calls.stop()
+            if service.listener_context.grpc is not None:
+                service.listener_context.grpc.stop()
 
     def reconfigure(self, config: Config) -> None:
         """Stop removed listeners, start new ones and update the rest.
@@ -183,9 +183,9 @@ class ListenersService(NodeService, MultiService):
         if self._majula is not None:
             self._majula.serve_maps(service.listener_context)
         if ADMIN in listener.protocols:
-            service.listener_context.pages = self._admin_server(service.listener_context)
+            service.listener_context.http = self._admin_server(service.listener_context)
         if PROXY in listener.protocols:
-            service.listener_context.pages = (
+            service.listener_context.http = (
                 self._node[ProxyService].make(config).door(service.listener_context, service.contexts)
             )
         if self._node.place is not None:

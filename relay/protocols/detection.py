@@ -21,7 +21,7 @@ from relay.protocols.http.server import RequestHead
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, host_of, pass_on
 from relay.protocols.peer import Peer
 from relay.protocols.proxy_protocol import ProxyHeader
-from relay.protocols.rejection import REJECTIONS_MAX, RejectionProtocol, directions, help_for
+from relay.protocols.rejection import REJECTIONS_MAX, RejectionProtocol, help_for, http_redirect_or_error
 from relay.protocols.secure import SecureHandshakeProtocol
 from relay.protocols.stream import DialectStreamProtocol, StreamProtocol
 from relay.protocols.stun.stream import StunStream
@@ -100,12 +100,12 @@ class ProtocolDetector(SetupProtocol):
         elif found == sniff.HTTP:
             pass_on(self.transport, RequestHead(arrival), data)
         elif found == PROXY:
-            assert arrival.listener_context.pages is not None
+            assert arrival.listener_context.http is not None
             arrival.arrived()
-            pass_on(self.transport, arrival.listener_context.pages.serve(arrival), data)
+            pass_on(self.transport, arrival.listener_context.http.serve(arrival), data)
         elif found == GRPC:
-            assert arrival.listener_context.calls is not None
-            arrival.listener_context.calls.serve_connection(arrival, self.transport, data)
+            assert arrival.listener_context.grpc is not None
+            arrival.listener_context.grpc.serve_connection(arrival, self.transport, data)
         elif found == sniff.STUN:
             pass_on(self.transport, StunStream(arrival), data)
         elif found == sniff.TLS:
@@ -131,7 +131,7 @@ class ProtocolDetector(SetupProtocol):
         if data.startswith(GRPC_FIRST):
             pass_on(self.transport, GrpcDisabledProtocol(self.arrival), data)
             return
-        answer = directions(self.arrival, data)
+        answer = http_redirect_or_error(self.arrival, data)
         if answer:
             self.transport.write(answer)
         elif (
@@ -184,7 +184,7 @@ class ProtocolDetectorFactory:
 
     def repace(self) -> None:
         """Apply the configured limit on new connections per second. A full second's allowance may be used at once."""
-        rate = self.listener_context.limits.accepts_per_s_max / self.listener_context.sharers
+        rate = self.listener_context.limits.accepts_per_s_max / self.listener_context.process_count
         self._pace = TokenBucket(rate, rate, self.listener_context.clock.seconds())
 
     def admits(self, host: str) -> bool:

@@ -38,17 +38,9 @@ class StreamOutput:
     """Writes a protocol adapter's bytes to a stream without additional framing. ``machine`` is the adapter."""
 
     __slots__ = (
-        "_paced",
-        "_pending_challenge",
-        "_ready",
-        "_write_direct",
-        "address",
-        "gate",
-        "machine",
-        "outbox",
-        "session",
+        "_paced", "_pending_challenge", "_ready", "_write_direct", "address", "gate", "machine", "outbox", "session",
         "told",
-    )
+    )  # fmt: skip
 
     def __init__(self, adapter: DialectProtocol, outbox: Outbox) -> None:
         self.machine = adapter

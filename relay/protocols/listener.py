@@ -74,7 +74,7 @@ def endpoint_words(address: str) -> list[str]:
     return words
 
 
-def completed(listener: Listener) -> str:
+def endpoint_with_defaults(listener: Listener) -> str:
     """Return the listener's endpoint string with relay's defaults in place of Twisted's."""
     words = endpoint_words(listener.address)
     names = {word.partition("=")[0] for word in words[1:] if "=" in word}
@@ -137,7 +137,7 @@ def shared_socket(listener: Listener) -> socket.socket:
 
 def _unix_address(listener: Listener) -> tuple[str, int, int]:
     """Return the path, mode and backlog of a listener's Unix socket."""
-    words = endpoint_words(completed(listener))
+    words = endpoint_words(endpoint_with_defaults(listener))
     options = {name: value.replace("\\", "") for name, _, value in (word.partition("=") for word in words[1:]) if value}
     return options.get("address") or words[1].replace("\\", ""), int(options["mode"], 8), int(options["backlog"])
 
@@ -215,11 +215,11 @@ class ListenerService(Service):
         if "http" in listener.protocols:
             if site is None:
                 raise ConfigError(f"listener {self.name}: nothing is configured to be served over http")
-            self.listener_context.pages = HttpServer(self.listener_context, site)
+            self.listener_context.http = HttpServer(self.listener_context, site)
         if GRPC in listener.protocols and answers is not None:
             from relay.protocols.grpc import GrpcServer
 
-            self.listener_context.calls = GrpcServer(self.listener_context, answers)
+            self.listener_context.grpc = GrpcServer(self.listener_context, answers)
 
     # --- for tap and tests ------------------------------------------------------------------------------------------
 
@@ -281,7 +281,7 @@ class ListenerService(Service):
         routes = ("page", "demo", "console", "openapi", "metrics", "metrics_networks", "api", "events", "files")
         if any(getattr(listener.http, name) != getattr(old.http, name) for name in routes):
             return False  # the routes must be rebuilt
-        if listener_context.pages is not None and listener.websocket.path != old.websocket.path:
+        if listener_context.http is not None and listener.websocket.path != old.websocket.path:
             return False  # the path is embedded in relay.js
         if self.contexts is not None and listener.tls is not None and listener.tls != old.tls:
             self.contexts.configure(listener.tls)
@@ -293,8 +293,8 @@ class ListenerService(Service):
         self.factory.repace()
         if listener_context.websockets is not None:
             listener_context.websockets.configure()
-        if listener_context.pages is not None:
-            listener_context.pages.configure()
+        if listener_context.http is not None:
+            listener_context.http.configure()
         return True
 
     # --- IService ---------------------------------------------------------------------------------------------------
@@ -387,7 +387,7 @@ class ListenerService(Service):
             return UnixPacketEndpoint(self._reactor, path, mode, backlog)
         if words[0] == "unix" and len(words) > 1:
             remove_stale(words[1].removeprefix("address=").replace("\\", ""))
-        found: IStreamServerEndpoint = serverFromString(self._reactor, completed(listener))
+        found: IStreamServerEndpoint = serverFromString(self._reactor, endpoint_with_defaults(listener))
         return SystemdEndpoint(self._reactor, found) if isinstance(found, AdoptedStreamServerEndpoint) else found
 
 

@@ -133,7 +133,7 @@ class ListenerContext:
 
     Attributes:
         addresses: The connection counts of the whole node, by address.
-        tls, pages, websockets, calls: The handlers for TLS, HTTP, WebSocket and gRPC. Each is None if that protocol is
+        tls, http, websockets, grpc: The handlers for TLS, HTTP, WebSocket and gRPC. Each is None if that protocol is
             disabled.
         plain: Whether an encrypted listener also accepts unencrypted connections.
         identity: The node's private key if the listener uses relay's secure channel (an alternative to TLS). Otherwise
@@ -144,7 +144,7 @@ class ListenerContext:
         workers: Forwards datagrams to the other workers that share the port.
         demuxes: The demultiplexers for the node's UDP addresses.
         turn: Returns the node's TURN server, if it has one.
-        sharers: The number of processes that share the port.
+        process_count: The number of processes that share the port.
         handoff: Hands connections to the worker that must serve them.
         open: The number of open connections.
         rejections_open: The number of rejected connections that are still open so that the client can be told why.
@@ -166,16 +166,16 @@ class ListenerContext:
     tls: TLSMemoryBIOFactory | None = None
     plain: bool = False
     identity: bytes = b""
-    pages: HttpAcceptor | None = None
+    http: HttpAcceptor | None = None
     websockets: WebSocketAcceptor | None = None
-    calls: GrpcAcceptor | None = None
+    grpc: GrpcAcceptor | None = None
     tunnel_handshake: Callable[[PendingConnection], SetupProtocol] | None = None
     common: dict[str, Any] = attrs.field(factory=dict)
     web: HttpLocation | None = None
     workers: WorkerHandoff | None = None
     demuxes: DatagramDemuxRegistry = attrs.field(factory=DatagramDemuxRegistry)
     turn: Callable[[], TurnServer | None] = lambda: None
-    sharers: int = 1
+    process_count: int = 1
     handoff: ConnectionHandoff | None = None
     open: int = 0
     rejections_open: int = 0

@@ -58,25 +58,8 @@ class Peer(BufferedPeer):
     """
 
     __slots__ = (
-        "_deadline",
-        "_discarded_bytes",
-        "_io",
-        "_listener_context",
-        "_orderly",
-        "_output",
-        "_pauses",
-        "address",
-        "apart",
-        "certificate",
-        "dialect",
-        "fits",
-        "fresh",
-        "key",
-        "listener",
-        "local",
-        "loose",
-        "machine",
-        "transport",
+        "_deadline", "_discarded_bytes", "_io", "_listener_context", "_orderly", "_output", "_pauses", "address",
+        "apart", "certificate", "dialect", "fits", "fresh", "key", "listener", "local", "loose", "machine", "transport",
     )  # fmt: skip
 
     encoding_offset = 0

@@ -123,11 +123,13 @@ def _version_2(data: bytes) -> ProxyInfo | None:
 class ProxyHeader(SetupProtocol):
     """Reads the PROXY header, and then checks whether the client that it names may connect."""
 
-    __slots__ = ("_following",)
+    __slots__ = ("_build_protocol",)
 
-    def __init__(self, arrival: PendingConnection, following: Callable[[PendingConnection], SetupProtocol]) -> None:
+    def __init__(
+        self, arrival: PendingConnection, build_protocol: Callable[[PendingConnection], SetupProtocol]
+    ) -> None:
         super().__init__(arrival)
-        self._following = following
+        self._build_protocol = build_protocol
 
     def step(self) -> None:
         """Hand the connection over once the header is complete. Close the connection if the header is invalid."""
@@ -147,4 +149,4 @@ class ProxyHeader(SetupProtocol):
                 self.refuse()
                 return
         data, self.data = self.data[info.size :], b""
-        pass_on(self.transport, self._following(arrival), data)
+        pass_on(self.transport, self._build_protocol(arrival), data)

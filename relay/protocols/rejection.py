@@ -1,7 +1,7 @@
 """Explains to a rejected client what went wrong, in relay's own protocol or as an HTTP response.
 
-``RejectionProtocol`` reports an exceeded connection limit, ``directions`` redirects HTTP requests that reached the
-wrong port, and ``help_for`` responds to a person who types plain text, for example in telnet.
+``RejectionProtocol`` reports an exceeded connection limit, ``http_redirect_or_error`` redirects HTTP requests that
+reached the wrong port, and ``help_for`` responds to a person who types plain text, for example in telnet.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class RejectionProtocol(SetupProtocol):
         self.transport = None
 
 
-def directions(arrival: PendingConnection, data: bytes) -> bytes:
+def http_redirect_or_error(arrival: PendingConnection, data: bytes) -> bytes:
     """Return a redirect or error for an HTTP request that this port cannot serve, or ``b""`` for other data."""
     listener_context, web = arrival.listener_context, arrival.listener_context.web
     if not data.startswith(sniff.PREFIXES[sniff.HTTP]):

@@ -34,16 +34,16 @@ _LENGTH_BYTES: Final = 2
 
 
 class SecureHandshakeProtocol(SetupProtocol):
-    """The server side of the handshake. ``then`` creates the protocol that runs inside the channel."""
+    """The server side of the handshake. ``build_protocol`` creates the protocol that runs inside the channel."""
 
-    __slots__ = ("_answered", "_handshake", "_then")
+    __slots__ = ("_answered", "_build_protocol", "_handshake")
 
     def __init__(
-        self, arrival: PendingConnection, private: bytes, then: Callable[[PendingConnection], IProtocol]
+        self, arrival: PendingConnection, private: bytes, build_protocol: Callable[[PendingConnection], IProtocol]
     ) -> None:
         super().__init__(arrival)
         self._handshake: ServerHandshake | None = ServerHandshake(private, os.urandom(32))
-        self._then = then
+        self._build_protocol = build_protocol
         self._answered = False
 
     def step(self) -> None:
@@ -79,7 +79,7 @@ class SecureHandshakeProtocol(SetupProtocol):
         arrival.key = b64encode(keys.peer).decode()
         data, self.data = self.data, b""
         self._handshake = None
-        pass_on(self.transport, SecureTransport(arrival, keys, self._then(arrival)), data)
+        pass_on(self.transport, SecureTransport(arrival, keys, self._build_protocol(arrival)), data)
 
 
 @implementer(IProtocol)

@@ -105,8 +105,8 @@ def _private_key(options: config.Tls) -> Any:
             raise ConfigError(f"{options.key}: the key is encrypted; give its password as tls.key_password") from None
         return load_pem_private_key(data, None)  # the key is not encrypted
     except (ValueError, UnsupportedAlgorithm) as error:
-        wrong = "no private key in PEM form" if password is None else "no private key, or tls.key_password is wrong"
-        raise ConfigError(f"{options.key}: {wrong} ({str(error).partition(chr(10))[0][:80]})") from None
+        problem = "no private key in PEM form" if password is None else "no private key, or tls.key_password is wrong"
+        raise ConfigError(f"{options.key}: {problem} ({str(error).partition(chr(10))[0][:80]})") from None
 
 
 def _readable(path: str) -> None:

@@ -98,5 +98,5 @@ def _certified(file: str, context: object) -> SniCertificate:
     except (OSError, ValueError) as error:
         raise ConfigError(f"{file}: {error}") from None
     names = tuple(name.lower() for each in others for name in each.get_values_for_type(x509.DNSName))
-    begins, ends = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
-    return SniCertificate(ends, ends - (ends - begins) * LEFT_MIN, names, context)
+    not_before, ends = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
+    return SniCertificate(ends, ends - (ends - not_before) * LEFT_MIN, names, context)

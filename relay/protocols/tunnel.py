@@ -91,13 +91,13 @@ class MuxProtocol(protocol.Protocol):
         """Send ``data``."""
         self.transport.write(data)
 
-    def cut(self, gently: bool) -> None:
-        """Close the connection. If ``gently`` is true, first send the buffered data, within the handshake timeout."""
+    def cut(self, graceful: bool) -> None:
+        """Close the connection. If ``graceful`` is true, first send the buffered data, within the handshake timeout."""
         if self._mux_session is None:
             return
         self._mux_session = None
         self.transport.unregisterProducer()
-        if gently:
+        if graceful:
             self._arrival.expect(self.transport)
             self.transport.loseConnection()
         else:

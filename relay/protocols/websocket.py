@@ -212,7 +212,7 @@ def denied(
     return None
 
 
-def located(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | None:
+def resolve_client_address(arrival: PendingConnection, headers: Headers) -> tuple[int, str] | None:
     """Determine the client's real address, and record it in ``arrival``.
 
     If a proxy has forwarded the real address, that address is checked too. Return an HTTP status and a message if it
@@ -276,7 +276,7 @@ class WebSocketAcceptor:
         if request is not None and not (request.deflate and self._compression):
             found = self.offers.choose(request.path, request.protocols, request.query)
             if found is not None and not denied(arrival, request.path, request.origin, request.host, request.protocols):
-                denial = located(arrival, request.headers)
+                denial = resolve_client_address(arrival, request.headers)
                 if denial is not None:
                     arrival.listener_context.report("websocket", arrival.host, denial[1])
                     return error_response(*denial)

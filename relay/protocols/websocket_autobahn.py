@@ -17,7 +17,7 @@ from relay.dialects.registry import DialectSpec, SubprotocolSelector
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.protocols.http.server import error_response
 from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
-from relay.protocols.websocket import WebSocket, connection_of, denied, frames_of, located
+from relay.protocols.websocket import WebSocket, connection_of, denied, frames_of, resolve_client_address
 from relay.wire import websocket
 from relay.wire.deflate import SharedCompressor
 
@@ -58,7 +58,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         if found is None:
             raise ConnectionDeny(400, f"the subprotocol must be one of {', '.join(offers.subprotocols)}")
         headers = [(name.encode(), value.encode("latin-1")) for name, value in request.headers.items()]
-        denial = located(self.arrival, headers)
+        denial = resolve_client_address(self.arrival, headers)
         if denial is not None:
             raise ConnectionDeny(*denial)
         self.row, subprotocol = found

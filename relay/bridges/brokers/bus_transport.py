@@ -46,19 +46,8 @@ class BusPeer:
     """The state of the link to one peer node."""
 
     __slots__ = (
-        "ack_due",
-        "fragments",
-        "gap_round",
-        "last_seen_at",
-        "local_id",
-        "node",
-        "received",
-        "remote_id",
-        "round",
-        "sent",
-        "unacked",
-        "unacked_bytes",
-        "up",
+        "ack_due", "fragments", "gap_round", "last_seen_at", "local_id", "node", "received", "remote_id", "round",
+        "sent", "unacked", "unacked_bytes", "up",
     )  # fmt: skip
 
     def __init__(self, node: int, local_id: int, remote_id: int, now: float) -> None:

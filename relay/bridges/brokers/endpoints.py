@@ -31,8 +31,8 @@ def tls_options(site: ConnectionParams) -> Any:
             found = x509.load_pem_x509_certificates(Path(tls.ca).read_bytes())
             trust = ssl.trustRootFromCertificates([ssl.Certificate(crypto.X509.from_cryptography(c)) for c in found])
         if tls.certificate:
-            both = Path(tls.certificate).read_bytes() + b"\n" + Path(tls.key).read_bytes()
-            own = ssl.PrivateCertificate.loadPEM(both)
+            pem = Path(tls.certificate).read_bytes() + b"\n" + Path(tls.key).read_bytes()
+            own = ssl.PrivateCertificate.loadPEM(pem)
     except (OSError, ValueError, crypto.Error) as error:
         raise BrokerError(f"cannot load the files in the `tls` section: {error}") from None
     return ssl.optionsForClientTLS(site.server[0], trust, own)

@@ -43,10 +43,10 @@ class RecordImporter:
         self._hub = hub
         self._node = node
         self._queues = queues
-        whole = partial(names.to_name, separator=kind.separator)
+        convert_name = partial(names.to_name, separator=kind.separator)
         name = config.channel or config.route
-        self._name = Template(name, IN_SOURCES, names.to_segment, whole)
-        self._queue = Template(config.queue, IN_SOURCES, names.to_segment, whole)
+        self._name = Template(name, IN_SOURCES, names.to_segment, convert_name)
+        self._queue = Template(config.queue, IN_SOURCES, names.to_segment, convert_name)
         self._user = Template(config.user, IN_SOURCES)
 
     def deliver(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object] | None:

@@ -136,7 +136,7 @@ class _Client:
         raise NotImplementedError
 
 
-def wrong_options(options: dict[str, str]) -> str:
+def options_error(options: dict[str, str]) -> str:
     """Return librdkafka's error message for an invalid name or value in ``options``, or ""."""
     for name, value in options.items():
         try:

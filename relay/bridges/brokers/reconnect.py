@@ -173,11 +173,11 @@ class ReconnectingService(Service):
     def stopService(self) -> Deferred[None]:
         """Cancel work in flight. The Deferred fires when the connection is closed."""
         Service.stopService(self)
-        staying, self._task = self._task, None
-        if staying is None:
+        task, self._task = self._task, None
+        if task is None:
             return succeed(None)
-        staying.cancel()
-        return staying
+        task.cancel()
+        return task
 
 
 def repeat(clock: IReactorTime, interval_s: float, function: Callable[[], object]) -> LoopingCall:

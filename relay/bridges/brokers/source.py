@@ -122,7 +122,7 @@ class Source(ReconnectingService):
 
         Records that can never be stored are appended to ``dead``.
         """
-        outcomes = await DeferredList([self._one(each) for each in records], consumeErrors=True)
+        outcomes = await DeferredList([self._deliver_one(each) for each in records], consumeErrors=True)
         to_retry = []
         for record, (succeeded, failure) in zip(records, outcomes, strict=True):
             if succeeded:
@@ -143,7 +143,7 @@ class Source(ReconnectingService):
                 dead.append((record, str(error)))
         return to_retry
 
-    def _one(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object]:
+    def _deliver_one(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object]:
         try:
             stored = self._deliver(record, keyed) or succeed(None)
         except errors.RelayError as error:
@@ -159,7 +159,7 @@ class Source(ReconnectingService):
             This happens when a topic is recreated, or when a sender reuses an ID.
             """
             failure.trap(errors.Conflict)
-            return self._one(record, keyed=False)
+            return self._deliver_one(record, keyed=False)
 
         return stored.addErrback(other_content) if keyed else stored
 

@@ -58,11 +58,15 @@ class Template:
     Args:
         words: The allowed placeholders, in addition to ``header.*`` and ``json.*``.
         part: Escapes a value as a single segment.
-        whole: Converts a multi-segment value (``{topic}`` or ``{name}``).
+        convert_name: Converts a multi-segment value (``{topic}`` or ``{name}``).
     """
 
     def __init__(
-        self, text: str, words: Collection[str], part: Callable[[str], str] = str, whole: Callable[[str], str] = str
+        self,
+        text: str,
+        words: Collection[str],
+        part: Callable[[str], str] = str,
+        convert_name: Callable[[str], str] = str,
     ) -> None:
         self.text = text
         pieces = _PLACEHOLDER.split(text)
@@ -74,7 +78,7 @@ class Template:
                 raise BadName(f"{{{placeholder}}} is not one of {known}")
         self._first = pieces[0]
         self._rest = [
-            (placeholder, whole if placeholder in WHOLE else part, after)
+            (placeholder, convert_name if placeholder in WHOLE else part, after)
             for placeholder, after in zip(pieces[1::2], pieces[2::2], strict=True)
         ]
 

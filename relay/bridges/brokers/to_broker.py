@@ -37,8 +37,8 @@ class RecordExporter:
         self._number = number
         self._hub = hub
         kind = KINDS[bridge.kind]
-        whole = partial(names.to_text, separator=kind.separator, forbidden=kind.forbidden)
-        self._topic = Template(config.topic, IN_SINKS, lambda text: whole(names.to_segment(text)), whole)
+        convert_name = partial(names.to_text, separator=kind.separator, forbidden=kind.forbidden)
+        self._topic = Template(config.topic, IN_SINKS, lambda text: convert_name(names.to_segment(text)), convert_name)
         self._key = Template(config.key, IN_SINKS)
         self._headers = {name: Template(text, IN_SINKS) for name, text in config.headers.items()}
         self._prefix = os.urandom(ID_BYTES).hex()

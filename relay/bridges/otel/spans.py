@@ -150,7 +150,7 @@ class SpanRecorder(MessageObserver):
     def wants(self, message: Message) -> bool:
         if message.fields is not None and kinds.TRACEPARENT in message.fields:
             return True
-        return message.kind in ROOTS and self._begins()
+        return message.kind in ROOTS and self._should_start_trace()
 
     def accepted(self, session: Session, message: Message) -> None:
         fields = message.fields or {}
@@ -164,7 +164,7 @@ class SpanRecorder(MessageObserver):
         if message.kind in ANSWERS:
             return
         if parent is None:
-            if message.kind not in ROOTS or not self._begins():
+            if message.kind not in ROOTS or not self._should_start_trace():
                 return
             # Once this second's budget is spent, no message needs to leave the fast path until the next tick.
             self._hub.sample_gap = self._next_gap() if self._left > 1 else None
@@ -259,7 +259,7 @@ class SpanRecorder(MessageObserver):
 
     # --- inside ---------------------------------------------------------------------------------------------------
 
-    def _begins(self) -> bool:
+    def _should_start_trace(self) -> bool:
         """Count a message that has no trace, and return whether it is the one that should start a new trace."""
         gap = self._hub.sample_gap
         if gap is not None and gap > 1:

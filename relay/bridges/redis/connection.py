@@ -62,14 +62,14 @@ class RedisCredentials:
 
 
 class OutageLog:
-    """Logs outages of the Redis server at ``where``.
+    """Logs outages of the Redis server at ``label``.
 
     Several connections share one instance. It logs each distinct error once, and logs another message when all the
     connections have recovered.
     """
 
     def __init__(self, label: str) -> None:
-        self.where = label
+        self.label = label
         self._failed: set[RedisConnection] = set()
         self._reasons: set[str] = set()
 
@@ -77,7 +77,7 @@ class OutageLog:
         """Record that a connection was lost or could not be established."""
         if reason not in self._reasons and len(self._reasons) < REASONS_MAX:
             self._reasons.add(reason)
-            log.warn("redis {where}: {why}; trying again", where=self.where, why=reason)
+            log.warn("redis {where}: {why}; trying again", where=self.label, why=reason)
         self._failed.add(connection)
 
     def mark_healthy(self, connection: RedisConnection) -> None:
@@ -86,7 +86,7 @@ class OutageLog:
             self._failed.discard(connection)
             if not self._failed:
                 self._reasons.clear()
-                log.info("redis {where}: connected again", where=self.where)
+                log.info("redis {where}: connected again", where=self.label)
 
 
 class RedisConnection:
@@ -187,7 +187,7 @@ class RedisConnection:
             steps.append(protocol.execute_command("INFO").addErrback(_no_info).addCallback(self._inspect))
         gatherResults(steps, consumeErrors=True).addTimeout(login.timeout_s, self._clock).addCallbacks(
             lambda _: self._ready(protocol), lambda failure: self._refused(protocol, failure)
-        ).addErrback(lambda failure: log.failure("redis {where}", failure=failure, where=self._outages.where))
+        ).addErrback(lambda failure: log.failure("redis {where}", failure=failure, where=self._outages.label))
 
     def _inspect(self, reply: bytes) -> None:
         self.info = _fields(reply)

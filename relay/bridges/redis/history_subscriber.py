@@ -243,8 +243,8 @@ class RedisHistorySubscriber:
         for each in page.publications:
             self._deliver(reading.key, page.epoch, each)
             reading.after, reading.epoch = each.offset, page.epoch
-        doubtful = any(epoch != page.epoch and _log(epoch) == _log(page.epoch) for epoch, _ in reading.buffered)
-        if reading.more or doubtful or (page.publications and reading.after < page.last):
+        ambiguous = any(epoch != page.epoch and _log(epoch) == _log(page.epoch) for epoch, _ in reading.buffered)
+        if reading.more or ambiguous or (page.publications and reading.after < page.last):
             reading.more = False
             reading.buffered.clear()  # the next read includes them
             self._read(reading)

@@ -328,8 +328,8 @@ class RedisTransport:
 
     def _link(self, node: int) -> None:
         peer = self._peers[node]
-        speaks = self._publisher.protocol is not None and self._subscription.name
-        if speaks and peer.inbox and not peer.up and self._receiver is not None:
+        is_connected = self._publisher.protocol is not None and self._subscription.name
+        if is_connected and peer.inbox and not peer.up and self._receiver is not None:
             peer.up = True
             self._receiver.linked(node)
 

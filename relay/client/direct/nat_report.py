@@ -56,14 +56,14 @@ async def examine(runtime: Runtime, host: str, servers: StunServers) -> NatRepor
     """Probe the STUN servers of the node at ``host``. This takes up to four seconds."""
     hosts = await runtime.resolve(host)
     addresses = await stun_servers(runtime, servers.stun, hosts)
-    with closing(Sockets(runtime, lambda _, datagram, source: survey.receive(datagram, source))) as sockets:
-        survey = NatDetector(addresses, partial(sockets.send, 0), runtime.random_bytes)
+    with closing(Sockets(runtime, lambda _, datagram, source: detector.receive(datagram, source))) as sockets:
+        detector = NatDetector(addresses, partial(sockets.send, 0), runtime.random_bytes)
         sockets.add(1)
         local = sockets.local(hosts)
-        survey.start()
-        await _ticking(runtime, lambda _: survey.tick(), lambda _: survey.done)
-    profile = profile_of(survey.seen, local)
-    admits = "unknown" if survey.other is None else await _admits(runtime, addresses[0], survey.other)
+        detector.start()
+        await _ticking(runtime, lambda _: detector.tick(), lambda _: detector.done)
+    profile = profile_of(detector.seen, local)
+    admits = "unknown" if detector.other is None else await _admits(runtime, addresses[0], detector.other)
     outside = profile.outside
     return NatReport(
         profile.kind, tuple(host for host, _ in local), "" if outside is None else outside[0],

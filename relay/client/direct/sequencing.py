@@ -85,7 +85,9 @@ class BinaryEncoding:
 
     def join(self, lines: Sequence[Line]) -> bytes:
         pack = self.HEAD.pack
-        return b"".join([part for number, got, frame in lines for part in (pack(len(frame), number, got), frame)])
+        return b"".join(
+            [part for number, received, frame in lines for part in (pack(len(frame), number, received), frame)]
+        )
 
     def split(self, data: bytes) -> list[Line]:
         lines, used, _ = self.whole(data)

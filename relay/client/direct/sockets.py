@@ -75,12 +75,12 @@ class Sockets:
                 sock.sendto(datagram, to)
                 return
             option = (socket.IPPROTO_IP, socket.IP_TTL) if is_ipv4 else (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)
-            usual = sock.getsockopt(*option)
+            default_ttl = sock.getsockopt(*option)
             sock.setsockopt(*option, life)
             try:
                 sock.sendto(datagram, to)
             finally:
-                sock.setsockopt(*option, usual)
+                sock.setsockopt(*option, default_ttl)
 
     def keep(self, kept: int) -> None:
         """Close all sockets except ``kept``, and enlarge its buffers for carrying data."""

@@ -147,24 +147,24 @@ class Receiver:
     async def offered(self, user: str, offer: Offer) -> OfferAccepted:
         """Handle ``file.offer`` by starting or resuming a transfer. Raises ``RelayError``."""
         files.check_file_name(offer.name)
-        mark = hashlib.sha256(f"{user}\0{offer.name}\0{offer.size}\0{offer.root}".encode()).hexdigest()[:16]
-        transfer = self._transfers.get(mark)
+        transfer_id = hashlib.sha256(f"{user}\0{offer.name}\0{offer.size}\0{offer.root}".encode()).hexdigest()[:16]
+        transfer = self._transfers.get(transfer_id)
         if transfer is not None and transfer.finishing is not None:
             await asyncio.shield(transfer.finishing)
             transfer = None
         if transfer is None:
-            if mark not in self._opening:
+            if transfer_id not in self._opening:
                 self._free_transfer_slot(user)
-                self._offered_by[mark] = user
-                task = self._opening[mark] = asyncio.create_task(self._open(mark, user, offer))
-                task.add_done_callback(lambda _: self._opened(mark))
+                self._offered_by[transfer_id] = user
+                task = self._opening[transfer_id] = asyncio.create_task(self._open(transfer_id, user, offer))
+                task.add_done_callback(lambda _: self._opened(transfer_id))
             # Shielded, so that a sender that disconnects and offers again gets the same response.
-            transfer = await asyncio.shield(self._opening[mark])
+            transfer = await asyncio.shield(self._opening[transfer_id])
         session = self._client.welcome.session
         if transfer is None:
-            return OfferAccepted(mark, b"", self._window_bytes, True, session)
+            return OfferAccepted(transfer_id, b"", self._window_bytes, True, session)
         transfer.used_at = time.monotonic()
-        return OfferAccepted(mark, transfer.part.have(), self._window(), False, session)
+        return OfferAccepted(transfer_id, transfer.part.have(), self._window(), False, session)
 
     def take(self, user: str, piece: ChunkPart, path: str) -> int:
         """Handle ``file.data`` by writing the piece. Raises ``RelayError``.
@@ -184,9 +184,9 @@ class Receiver:
             transfer.finishing = asyncio.create_task(self._finish(mark, transfer))
         await asyncio.shield(transfer.finishing)
 
-    def _cancel(self, user: str, mark: str) -> None:
-        if self._find(user, mark).finishing is None:
-            self._transfers.pop(mark).part.discard()
+    def _cancel(self, user: str, transfer_id: str) -> None:
+        if self._find(user, transfer_id).finishing is None:
+            self._transfers.pop(transfer_id).part.discard()
 
     def _called(self, direct: Direct) -> None:
         def receive_part(pull: Event) -> int:
@@ -194,8 +194,8 @@ class Receiver:
 
         direct.register(f"{PEER}.data", receive_part)
 
-    def _find(self, user: str, mark: str) -> _Transfer:
-        transfer = self._transfers.get(mark)
+    def _find(self, user: str, transfer_id: str) -> _Transfer:
+        transfer = self._transfers.get(transfer_id)
         if transfer is None or transfer.user != user:
             raise errors.NotFound("the receiver does not know this transfer; offer the file again", temporary=True)
         transfer.used_at = time.monotonic()
@@ -205,27 +205,29 @@ class Receiver:
         oldest = time.monotonic() - IDLE_S
         return self._window_bytes // max(1, sum(each.used_at > oldest for each in self._transfers.values()))
 
-    def _opened(self, mark: str) -> None:
-        del self._offered_by[mark]
-        task = self._opening.pop(mark)
+    def _opened(self, transfer_id: str) -> None:
+        del self._offered_by[transfer_id]
+        task = self._opening.pop(transfer_id)
         if not task.cancelled():
             task.exception()  # Mark it as retrieved: it is meant for the sender, which may have left.
 
     def _free_transfer_slot(self, user: str) -> None:
         oldest = time.monotonic() - IDLE_S
-        for mark in [mark for mark, each in self._transfers.items() if each.used_at < oldest and not each.finishing]:
-            self._transfers.pop(mark).part.close()
-        senders = self._offered_by | {mark: each.user for mark, each in self._transfers.items()}
+        for transfer_id in [
+            transfer_id for transfer_id, each in self._transfers.items() if each.used_at < oldest and not each.finishing
+        ]:
+            self._transfers.pop(transfer_id).part.close()
+        senders = self._offered_by | {transfer_id: each.user for transfer_id, each in self._transfers.items()}
         if len(senders) >= TRANSFERS_MAX:
             raise errors.LimitExceeded(f"the receiver accepts at most {TRANSFERS_MAX} files at once", temporary=True)
         if list(senders.values()).count(user) >= SENDER_TRANSFERS_MAX:
             text = f"the receiver accepts at most {SENDER_TRANSFERS_MAX} files from one sender at once"
             raise errors.LimitExceeded(text, temporary=True)
 
-    async def _open(self, mark: str, user: str, offer: Offer) -> _Transfer | None:
+    async def _open(self, transfer_id: str, user: str, offer: Offer) -> _Transfer | None:
         """Accept an offer and open the partial file. Return None if the complete file already exists."""
         final = self._directory / offer.name
-        path = self._directory / f"{offer.name}.{mark}.part"
+        path = self._directory / f"{offer.name}.{transfer_id}.part"
         verdict = self._accept(Incoming(user, offer.name, offer.size, await asyncio.to_thread(os.path.lexists, path)))
         if not (await verdict if inspect.isawaitable(verdict) else verdict):
             raise errors.Refused(f"the receiver has declined {offer.name}")
@@ -233,10 +235,10 @@ class Receiver:
         if part is None:
             self._on_received(Received(user, final, offer.size))
             return None
-        transfer = self._transfers[mark] = _Transfer(user, offer, part, time.monotonic())
+        transfer = self._transfers[transfer_id] = _Transfer(user, offer, part, time.monotonic())
         return transfer
 
-    async def _finish(self, mark: str, transfer: _Transfer) -> None:
+    async def _finish(self, transfer_id: str, transfer: _Transfer) -> None:
         part, final = transfer.part, self._directory / transfer.offer.name
 
         def finish() -> None:
@@ -248,7 +250,7 @@ class Receiver:
             await asyncio.to_thread(finish)
         finally:
             part.close()
-            del self._transfers[mark]
+            del self._transfers[transfer_id]
         self._on_received(Received(transfer.user, final, part.size))
 
 

@@ -41,19 +41,8 @@ class ConnectRace:
     """
 
     __slots__ = (
-        "_due",
-        "_effects",
-        "_failure_reasons",
-        "_may_retry",
-        "_number",
-        "_options",
-        "_waiting",
-        "attempt",
-        "deadline",
-        "greeted",
-        "next_at",
-        "running",
-        "way",
+        "_due", "_effects", "_failure_reasons", "_may_retry", "_number", "_options", "_waiting", "attempt", "deadline",
+        "greeted", "next_at", "running", "way",
     )  # fmt: skip
 
     def __init__(self, way: Address, options: ClientOptions, effects: list[Effect]) -> None:

@@ -146,7 +146,7 @@ class ClientConnection:
         supported = (("resume", options.resume), ("renew", True), ("operate", options.operates))
         hello = handshake.Hello(
             realm=identity.realm, user=identity.user, device=identity.device, password=identity.password,
-            token=self.credentials.token, resume=resume, features=tuple(name for name, can in supported if can),
+            token=self.credentials.token, resume=resume, features=tuple(name for name, enabled in supported if enabled),
             filters=options.filters, heartbeat_ms=int((options.heartbeat_s or address.heartbeat_s) * 1000),
             client=CLIENT_NAME,
             info=identity.info,

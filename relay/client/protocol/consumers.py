@@ -112,9 +112,9 @@ class Consumers:
             self._effects.append(Deliver((entry.listener,), message))
         else:
             fields = {kinds.OFFSET: message.get(kinds.OFFSET, 0)}
-            back = handshake.write(kinds.NACK, {"released": True}, 0, message.get(kinds.QUEUE))
-            back.fields = fields
-            self._requests.tell(back, now, bound=True, forced=True)
+            nack = handshake.write(kinds.NACK, {"released": True}, 0, message.get(kinds.QUEUE))
+            nack.fields = fields
+            self._requests.tell(nack, now, bound=True, forced=True)
 
     def settle(
         self, entry: ConsumerState, generation: int, message: Message, waiter: Any, now: float

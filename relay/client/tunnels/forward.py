@@ -81,12 +81,12 @@ class DirectMuxSession:
     def _write(self, data: bytes) -> None:
         step = self.direct.message_bytes_max - ENVELOPE_BYTES
         try:
-            roomy = all([self.direct.tell(PUSH, data[at : at + step]) for at in range(0, len(data), step)])  # noqa: C419
+            has_capacity = all([self.direct.tell(PUSH, data[at : at + step]) for at in range(0, len(data), step)])  # noqa: C419
         except RelayError as error:
             self.mux.pipe.detach()
             asyncio.get_running_loop().call_soon(self._broken, error)
             return
-        if not roomy and not self._blocked:
+        if not has_capacity and not self._blocked:
             self._blocked = True
             self.mux.writable(False)
             self._tasks.spawn(self._wait_for_room())

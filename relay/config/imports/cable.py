@@ -25,13 +25,13 @@ def imported(old: ForeignConfig) -> Json:
     """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for Cable."""
     if not old.parts("listeners"):
         raise ConfigError("there are no listeners; is this the configuration of Cable?")
-    earlier = not old.parts("messageRoute") and not old.parts("auth")
-    method, secret = old.take("auth.method", "pass" if earlier else ""), old.take("auth.secret", "")
+    legacy_format = not old.parts("messageRoute") and not old.parts("auth")
+    method, secret = old.take("auth.method", "pass" if legacy_format else ""), old.take("auth.secret", "")
     routes, topics = _routes(old)
-    bridges, copies = _kafka(old, topics, earlier)
-    permit = _permit({"user", "channel"} if earlier else {each["to"] for each in routes}, copies)
+    bridges, copies = _kafka(old, topics, legacy_format)
+    permit = _permit({"user", "channel"} if legacy_format else {each["to"] for each in routes}, copies)
     access, login = _access(method, secret, permit)
-    options = _non_empty(kinds=routes if earlier else routes or _drop_all(), copies=copies) | login
+    options = _non_empty(kinds=routes if legacy_format else routes or _drop_all(), copies=copies) | login
     opened: list[Json] = []
     standby: list[Json] = []
     for key in [f"listeners.{each}" for each in old.parts("listeners")]:
@@ -44,7 +44,7 @@ def imported(old: ForeignConfig) -> Json:
     old.notes.append("httpPort, grpcPort: back ends need a key now; `relay key api NAME --role admin` makes one")
     found = _non_empty(
         listeners=opened, standby_listeners=standby, auth=_auth(old, method, secret, permit),
-        redis=_redis(old, method, earlier, permit), bridges=bridges, mesh=_mesh(old), log=_log(old),
+        redis=_redis(old, method, legacy_format, permit), bridges=bridges, mesh=_mesh(old), log=_log(old),
     )  # fmt: skip
     old.drop("trace", "spans go by OTLP over HTTP, to `tracing.url`")
     old.drop("metrics", "Prometheus reads them at /metrics")
@@ -95,10 +95,10 @@ def _routes(old: ForeignConfig) -> tuple[list[Json], dict[int, str]]:
     return rules, topics
 
 
-def _kafka(old: ForeignConfig, topics: dict[int, str], earlier: bool) -> tuple[list[Json], list[Json]]:
+def _kafka(old: ForeignConfig, topics: dict[int, str], legacy_format: bool) -> tuple[list[Json], list[Json]]:
     """Return the settings ``bridges`` and ``cable.copies``."""
     servers = old.texts("kafka.brokers")
-    if not old.take("kafka.enabled", earlier) or not servers:
+    if not old.take("kafka.enabled", legacy_format) or not servers:
         old.drop("kafka")
         return [], []
     sinks = {kind: _sink(kind, topic, "{user}") for kind, topic in topics.items()}
@@ -148,10 +148,10 @@ def _access(method: str, secret: str, permit: Json) -> tuple[Json, Json]:
         holds the options of the Cable protocol. Both are empty unless ``method`` accepts every client or uses one
         shared password.
     """
-    anybody = {"anonymous": {"access": "public", "names": True, "permissions": permit}}
+    anonymous_access = {"anonymous": {"access": "public", "names": True, "permissions": permit}}
     if method == "pass":
-        return anybody, {"passwords": False}
-    return (anybody, {"shared_password": secret}) if method == "static" and secret else ({}, {})
+        return anonymous_access, {"passwords": False}
+    return (anonymous_access, {"shared_password": secret}) if method == "static" and secret else ({}, {})
 
 
 def _auth(old: ForeignConfig, method: str, secret: str, permit: Json) -> Json:
@@ -172,12 +172,12 @@ def _auth(old: ForeignConfig, method: str, secret: str, permit: Json) -> Json:
     return NOBODY
 
 
-def _redis(old: ForeignConfig, method: str, earlier: bool, permit: Json) -> Json:
+def _redis(old: ForeignConfig, method: str, legacy_format: bool, permit: Json) -> Json:
     addresses = old.texts("redis.addresses")
     if single := old.take("redis.address", ""):
         addresses.append(single)
         old.notes.append("redis.address: a user's channels are the hash `cable-user-join::USER`, as in later versions")
-    if not old.take("redis.enabled", earlier and bool(addresses)):
+    if not old.take("redis.enabled", legacy_format and bool(addresses)):
         old.drop("redis")
         return {}
     first, *seeds = addresses or ["127.0.0.1:6379"]

@@ -77,10 +77,10 @@ class _Importer:
             self._anonymous = False
             self._note("client.proxy.connect.enabled", "clients need a token until you set up `auth.http`")
         self._usual_syntax = True
-        for name, usual in SYNTAX.items():
-            if self._pop(f"channel.{name}", usual) != usual:
+        for name, default in SYNTAX.items():
+            if self._pop(f"channel.{name}", default) != default:
                 self._usual_syntax = False
-                self._note(f"channel.{name}", f"relay always uses `{usual}`, so no permissions are granted")
+                self._note(f"channel.{name}", f"relay always uses `{default}`, so no permissions are granted")
         self._of_users: dict[str, list[str]] = {}
         self._of_guests: dict[str, list[str]] = {}
         self._centrifuge: Json = {"history_max": self._pop("client.history_max_publication_limit", 300) or 300}
@@ -100,8 +100,8 @@ class _Importer:
         api = self._api()
         history = {"recovery_messages_max": self._pop("client.recovery_max_publication_limit", 300) or 300}
         listeners = self._listeners()
-        if obstacles := [each for each in old.remaining() if not UNRELATED_TO_ACCESS.fullmatch(each)]:
-            old.notes.append(f"the listeners are closed (see `deny`): {', '.join(obstacles)} may restrict access")
+        if unsupported := [each for each in old.remaining() if not UNRELATED_TO_ACCESS.fullmatch(each)]:
+            old.notes.append(f"the listeners are closed (see `deny`): {', '.join(unsupported)} may restrict access")
             listeners = [each | CLOSED for each in listeners]
         return {
             "listeners": listeners, "auth": auth, "api": api, "channels": channels, "history": history,

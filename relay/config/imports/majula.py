@@ -47,13 +47,13 @@ def imported(old: ForeignConfig) -> Json:
 
 def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
     """Convert Majula's channels (its network links) to listeners and to options for the ``majula`` section."""
-    listeners, peers, fragments, silences = [], [], [], []
+    listeners, peers, fragments, idle_timeouts = [], [], [], []
     tls: Json = {}
     for each in old.parts("channels"):
         key = f"channels.{each}"
         kind, transport = old.take(f"{key}.type", ""), "kcp" if old.take(f"{key}.protocol", "") == "kcp" else "tcp"
         fragments.append(old.take(f"{key}.{transport}.frame_size", 4096))
-        silences.append(old.take(f"{key}.{transport}.inactive_seconds", 10))
+        idle_timeouts.append(old.take(f"{key}.{transport}.inactive_seconds", 10))
         if kind == "server":
             listeners.append(_listener(old, key, transport))
         elif kind == "client":
@@ -72,7 +72,7 @@ def _channels(old: ForeignConfig) -> tuple[list[Json], Json]:
         old.drop(f"{key}.{transport}.max_connections_per_sec", "`limits.accepts_per_s_max` is for all listeners")
     options = {
         "peers": peers, "fragment_bytes": min(max(min(fragments, default=4096), 64), 65_536),
-        "idle_timeout_s": min(max(*silences, 3) if silences else 10, 3600),
+        "idle_timeout_s": min(max(*idle_timeouts, 3) if idle_timeouts else 10, 3600),
     }  # fmt: skip
     return listeners, options | {"tls": tls} if tls else options
 

@@ -197,11 +197,11 @@ class _Importer:
         anonymous, id_is_user = _flag(left, "allow_anonymous"), _flag(left, "use_username_as_clientid")
         passwords = self._passwords(left.pop("password_file")) if "password_file" in left else None
         acl = Acl(_lines(self._locate(left.pop("acl_file"))), self.notes) if "acl_file" in left else None
-        obstacles = self._report(left)
+        unsupported = self._report(left)
         if passwords is None and not anonymous:
-            obstacles.append("it has neither password_file nor allow_anonymous")
-        if obstacles:
-            self.notes.append(f"listener {port} is closed to all clients (see its `deny`): {'; '.join(obstacles)}")
+            unsupported.append("it has neither password_file nor allow_anonymous")
+        if unsupported:
+            self.notes.append(f"listener {port} is closed to all clients (see its `deny`): {'; '.join(unsupported)}")
             return found | CLOSED
         access = _Access(passwords, acl, id_is_user)
         self._access.append(access)
@@ -218,13 +218,13 @@ class _Importer:
         Add a note for each directive that does not affect access. Return a message for each directive that may restrict
         access.
         """
-        obstacles = []
+        unsupported = []
         for name, each in left.items():
             if _UNRELATED_TO_ACCESS.fullmatch(name.split()[0]):
                 self.notes.append(f"{each.place}: {name} is not converted")
             elif not _NO_RESTRICTION.fullmatch(f"{name.split()[0]} {each.value}"):
-                obstacles.append(f"{name} ({each.place}) cannot be converted and may restrict access")
-        return obstacles
+                unsupported.append(f"{name} ({each.place}) cannot be converted and may restrict access")
+        return unsupported
 
     def _passwords(self, directive: _Directive) -> dict[str, str]:
         found: dict[str, str] = {}

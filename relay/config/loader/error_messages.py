@@ -63,8 +63,8 @@ def explain(
     path, type_info, value = _find(tree, location["path"] or "")
     problem = location["what"]
     if location["key"] or (isinstance(value, dict) and not all(isinstance(key, str) for key in value)):
-        wrong = next((key for key in value if not isinstance(key, str)), None)
-        problem = f"the name of a setting must be text, got {shown(wrong)}; put it in quotes"
+        invalid = next((key for key in value if not isinstance(key, str)), None)
+        problem = f"the name of a setting must be text, got {shown(invalid)}; put it in quotes"
     elif unknown := _UNKNOWN.fullmatch(problem):
         section = shapes.section(type_info) if type_info is not None else None
         names = [each.encode_name for each in section.fields] if section is not None else []
@@ -87,8 +87,8 @@ def mend(error: msgspec.ValidationError, tree: Any) -> Path:
     location = _ERROR_LOCATION.fullmatch(str(error))
     assert location is not None  # the pattern matches any string
     path, type_info, value = _find(tree, location["path"] or "")
-    if isinstance(value, dict) and (wrong := [key for key in value if not isinstance(key, str)]):
-        for key in wrong:
+    if isinstance(value, dict) and (invalid := [key for key in value if not isinstance(key, str)]):
+        for key in invalid:
             del value[key]
         return path
     if unknown := _UNKNOWN.fullmatch(location["what"]):
@@ -122,8 +122,8 @@ def follows(sentence: str, place: Path) -> bool:
     port or host of that listener.
     """
     section = _section(place)
-    apart = len(place) > 2 and place[0] == "listeners" and place[2] not in ("address", *PORTS, *HOSTS)
-    return section in sentence and not (apart and sentence.startswith(f"{section}.address: "))
+    independent = len(place) > 2 and place[0] == "listeners" and place[2] not in ("address", *PORTS, *HOSTS)
+    return section in sentence and not (independent and sentence.startswith(f"{section}.address: "))
 
 
 def sourced(sentence: str, source: Callable[[Path], str]) -> str:

@@ -15,7 +15,7 @@ from typing import Final
 
 from relay import errors
 from relay.dialects.cable.packets import Properties
-from relay.dialects.length_prefixed import whole
+from relay.dialects.length_prefixed import parse_integer
 from relay.dialects.payloads import is_json, text_or_raw
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -69,7 +69,7 @@ def properties_of(message: Message) -> Properties:
 
 def kind_of(message: Message) -> int:
     """Return the Cable message kind of a push or event, or 0 if it has none."""
-    declared = whole((message.get(kinds.METADATA) or {}).get(KIND, ""))
+    declared = parse_integer((message.get(kinds.METADATA) or {}).get(KIND, ""))
     if declared is not None and 0 <= declared < len(NAMES):
         return declared
     return NUMBERS.get(message.name, 0) if message.kind == kinds.PUSH else 0

@@ -64,8 +64,8 @@ def text(value: str) -> bytes:
 
 def properties(found: Properties) -> bytes:
     """Encode properties, dropping any after the first ``PROPERTIES_MAX``."""
-    some = list(found.items())[:PROPERTIES_MAX]
-    return b"%c%b" % (len(some), b"".join([b"%c%b" % (key, text(value)) for key, value in some]))
+    limited = list(found.items())[:PROPERTIES_MAX]
+    return b"%c%b" % (len(limited), b"".join([b"%c%b" % (key, text(value)) for key, value in limited]))
 
 
 def to_user(data: bytes) -> tuple[int, str, bytes] | None:

@@ -26,7 +26,7 @@ def info_of(connection: Any, channel: Any) -> Any:
     return {CHANNEL: channel} if connection is None else {CONNECTION: connection, CHANNEL: channel}
 
 
-def shown(user: str, client: str, info: Any = None) -> Json:
+def client_info_of(user: str, client: str, info: Any = None) -> Json:
     """Build the client info object that other subscribers see."""
     document: Json = {"user": user, "client": client}
     if isinstance(info, dict) and CHANNEL in info and info.keys() <= {CONNECTION, CHANNEL}:

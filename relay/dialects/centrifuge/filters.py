@@ -79,8 +79,8 @@ def _test(node: Filter) -> Test:
         raise BadBody(f"a filter's {node.op!r} has {len(tests)} nodes")
     if node.op == "not":
         return lambda tags: not tests[0](tags)
-    together = all if node.op == "and" else any
-    return lambda tags: together(test(tags) for test in tests)
+    combine = all if node.op == "and" else any
+    return lambda tags: combine(test(tags) for test in tests)
 
 
 def _comparison(node: Filter) -> Test:

@@ -19,7 +19,7 @@ from relay.dialects.base import DialectProtocol, ListenerSettings, SharedEncodin
 from relay.dialects.centrifuge import codes, replies
 from relay.dialects.centrifuge import commands as c
 from relay.dialects.centrifuge.channels import Subscription, channel_of, is_private
-from relay.dialects.centrifuge.client_info import shown
+from relay.dialects.centrifuge.client_info import client_info_of
 from relay.dialects.centrifuge.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.dialects.centrifuge.encodings import JSON, PROTOBUF, Encoding, Json
 from relay.dialects.centrifuge.pushes import EncodedPush, JsonPush, ProtobufPush, publication, push
@@ -190,7 +190,7 @@ class CentrifugeProtocol(DialectProtocol):
         if message.flags & kinds.MORE:
             if type(request) is c.History:
                 try:
-                    pending.found.append(publication(message, self.serializer))
+                    pending.publications.append(publication(message, self.serializer))
                 except BadBody as error:
                     skipped = BadBody(f"a publication was left out of the history: {error}")
                     self.line.rejected(skipped, kinds.HISTORY, pending.name)
@@ -228,29 +228,31 @@ class CentrifugeProtocol(DialectProtocol):
 
     def _joined(self, pending: PendingCommand, message: Message) -> None:
         """Handle the core's response to a subscribe request."""
-        joining: PendingSubscription = pending.detail
-        subscription = joining.subscription
+        pending_subscription: PendingSubscription = pending.detail
+        subscription = pending_subscription.subscription
         current = self._requests.channels.get(pending.name) is subscription
         failed = codes.error_of(message) if message.kind == kinds.ERROR else None
-        document = {} if failed is not None else replies.subscribed(message, joining)
-        if joining.command.flag & 2 and document.get("was_recovering") and not document.get("recovered"):
+        document = {} if failed is not None else replies.subscribed(message, pending_subscription)
+        if pending_subscription.command.flag & 2 and document.get("was_recovering") and not document.get("recovered"):
             failed = codes.error(codes.UNRECOVERABLE)
             if current:
                 self._to_unsubscribe.append(pending.name)
         if failed is None:
             subscription.live = True
             patterns = self._options.delta
-            if joining.command.delta == FOSSIL and any(names.matches(each, pending.name) for each in patterns):
+            if pending_subscription.command.delta == FOSSIL and any(
+                names.matches(each, pending.name) for each in patterns
+            ):
                 subscription.delta = document["delta"] = True
         elif current:
             del self._requests.channels[pending.name]
-        if joining.server_side:
+        if pending_subscription.server_side:
             self._missing -= 1
             if self.state == OPEN and failed is None:
                 push_fields: Json = {key: document[key] for key in PUSH_FIELDS if key in document}
-                self._write_reply(push(joining.command.channel, "subscribe", push_fields))
+                self._write_reply(push(pending_subscription.command.channel, "subscribe", push_fields))
             elif failed is None:
-                self._server_subscriptions[joining.command.channel] = document
+                self._server_subscriptions[pending_subscription.command.channel] = document
             if not self._missing:
                 self._open()
         elif failed is not None:
@@ -260,8 +262,8 @@ class CentrifugeProtocol(DialectProtocol):
             if current and self.state == OPEN and not subscription.delta and subscription.tag_filter is None:
                 self.ready[pending.name] = FRAME  # Events with a history offset still go through ``send``.
             if subscription.join_leave:
-                client_info = shown(self._user, self._session, subscription.info)
-                self._write_reply(push(joining.command.channel, "join", {"info": client_info}))
+                client_info = client_info_of(self._user, self._session, subscription.info)
+                self._write_reply(push(pending_subscription.command.channel, "join", {"info": client_info}))
 
     def _open(self) -> None:
         """Send the connect reply, followed by the buffered output."""

@@ -12,7 +12,7 @@ from typing import ClassVar
 from relay.dialects.base import SharedEncoding
 from relay.dialects.centrifuge import codes
 from relay.dialects.centrifuge.channels import channel_of
-from relay.dialects.centrifuge.client_info import shown
+from relay.dialects.centrifuge.client_info import client_info_of
 from relay.dialects.centrifuge.delta import delta
 from relay.dialects.centrifuge.encodings import JSON, PROTOBUF, Encoding, Json
 from relay.wire import kinds
@@ -22,7 +22,7 @@ from relay.wire.message import Message
 
 def member_of(member: Member) -> Json:
     """Convert a presence member to a client info object."""
-    return shown(member.user, member.session, member.info)
+    return client_info_of(member.user, member.session, member.info)
 
 
 def publication(message: Message, serializer: Encoding) -> Json:
@@ -30,9 +30,9 @@ def publication(message: Message, serializer: Encoding) -> Json:
     document: Json = {"data": serializer.data(message)}
     sender = message.sender
     if sender is not None:
-        document["info"] = shown(sender.user, sender.session)
+        document["info"] = client_info_of(sender.user, sender.session)
     elif message.get(kinds.FROM_SESSION):
-        document["info"] = shown(message.get(kinds.FROM_USER, ""), message.get(kinds.FROM_SESSION))
+        document["info"] = client_info_of(message.get(kinds.FROM_USER, ""), message.get(kinds.FROM_SESSION))
     offset = message.get(kinds.OFFSET)
     if offset:
         document["offset"] = offset

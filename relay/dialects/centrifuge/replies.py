@@ -31,14 +31,14 @@ class PendingCommand(msgspec.Struct):
 
     Attributes:
         detail: Data needed to build the reply. Its type depends on the command.
-        found: The publications collected so far for a history command.
+        publications: The publications collected so far for a history command.
     """
 
     id: int
     request: object
     name: str = ""
     detail: Any = None
-    found: list[Json] = []
+    publications: list[Json] = []
 
 
 class PendingSubscription(msgspec.Struct, frozen=True):
@@ -63,21 +63,21 @@ def lifetime(left_s: float | None) -> Json:
     return {"expires": True, "ttl": max(1, math.floor(left_s - min(REFRESH_AHEAD_S, left_s / 2)))}
 
 
-def subscribed(message: Message, joining: PendingSubscription) -> Json:
+def subscribed(message: Message, pending_subscription: PendingSubscription) -> Json:
     """Build the result of a subscribe command.
 
     Missed publications follow as separate pushes. The SDKs expect the offsets of those pushes to continue from the
     result's ``offset``.
     """
     reply = read(message, Subscribed)
-    document = lifetime(joining.ttl_s)
-    if joining.data is not None:
-        document["data"] = joining.data
+    document = lifetime(pending_subscription.ttl_s)
+    if pending_subscription.data is not None:
+        document["data"] = pending_subscription.data
     if reply.offset is not None:
         document |= {"recoverable": True, "positioned": True, "epoch": reply.epoch}
         if reply.offset:
             document["offset"] = reply.offset
-    if joining.command.recover:
+    if pending_subscription.command.recover:
         document["was_recovering"] = True
         if reply.recovered:
             document["recovered"] = True
@@ -108,6 +108,6 @@ def history(message: Message, pending: PendingCommand) -> Json:
     document: Json = {"epoch": end.epoch}
     if end.last:
         document["offset"] = end.last
-    if pending.found:
-        document["publications"] = pending.found
+    if pending.publications:
+        document["publications"] = pending.publications
     return {"history": document}

@@ -105,8 +105,12 @@ class CommandHandler:
         info = info_of(self.claims.info, claims.info if own is None else own.info)
         subscription = self.channels[name] = Subscription(command.join_leave, info=info)
         subscription.tag_filter = tag_filter
-        joining = PendingSubscription(command, subscription, own is not None, self._ttl_s(claims), own and own.data)
-        return self._member(self._add_pending(id_, command, name, joining), name, subscription, command.token, command)
+        pending_subscription = PendingSubscription(
+            command, subscription, own is not None, self._ttl_s(claims), own and own.data
+        )
+        return self._member(
+            self._add_pending(id_, command, name, pending_subscription), name, subscription, command.token, command
+        )
 
     def drop(self, name: str) -> bool:
         """Remove a subscription. Return False if there was none."""

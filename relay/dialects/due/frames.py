@@ -14,7 +14,7 @@ from struct import Struct
 from typing import Final
 
 from relay.config.due import Due
-from relay.dialects.length_prefixed import KINDS, whole
+from relay.dialects.length_prefixed import KINDS, parse_integer
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -71,7 +71,7 @@ class FrameLayout:
         """Return the route that maps to ``name``, or None if there is none."""
         route = self._numbered.get(name)
         if route is None and name.startswith(PREFIX):
-            route = whole(name.removeprefix(PREFIX))
+            route = parse_integer(name.removeprefix(PREFIX))
             if route in self._named:
                 return None
         return route if route is not None and route in self._routes else None
@@ -83,7 +83,7 @@ class FrameLayout:
         derived from the message's name.
         """
         metadata = message.get(kinds.METADATA) or {}
-        requested_route, requested_seq = whole(metadata.get(ROUTE, "")), whole(metadata.get(SEQ, ""))
+        requested_route, requested_seq = parse_integer(metadata.get(ROUTE, "")), parse_integer(metadata.get(SEQ, ""))
         if requested_route is not None and requested_route in self._routes:
             route = requested_route
         elif route is None:

@@ -15,7 +15,7 @@ import msgspec
 from relay.config.addresses import written
 from relay.config.due import DuePeer
 from relay.dialects.due import link
-from relay.dialects.length_prefixed import whole
+from relay.dialects.length_prefixed import parse_integer
 from relay.errors import Denied, NoProvider
 
 EVENTS: Final = [link.CONNECTED, link.BOUND, link.DISCONNECTED]
@@ -144,5 +144,5 @@ def instance_of(peer: DuePeer) -> Instance:
 
 def uid_of(user: str) -> int:
     """Return due's numeric ID for a relay user, or 0 if the user name is not a valid ID."""
-    uid = whole(user) or 0
+    uid = parse_integer(user) or 0
     return uid if 0 < uid <= UID_MAX else 0

@@ -25,7 +25,7 @@ from relay.dialects.fabrica import packets
 from relay.dialects.fabrica.keys import NONCE_BYTES, keys_of, sealed, unsealed
 from relay.dialects.fabrica.packets import SIGNED, Packet
 from relay.dialects.fabrica.protocol import LENGTH_BYTES, PackProtocol
-from relay.dialects.length_prefixed import hello, text_of, whole
+from relay.dialects.length_prefixed import hello, parse_integer, text_of
 from relay.errors import RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Login, read
@@ -68,7 +68,7 @@ class JanusProtocol(PackProtocol):
         if self._cipher is not None and packet.index != self._index:
             raise RemoteProtocolError(f"a packet has the index {packet.index}, not {self._index}")
         self._index += 1
-        if not packet.obj and (account := whole(self.identity.user)) is not None and account in SIGNED:
+        if not packet.obj and (account := parse_integer(self.identity.user)) is not None and account in SIGNED:
             packet.obj = account
         return (self.call(packet),)
 

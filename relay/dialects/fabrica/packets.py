@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.length_prefixed import UNPACK_LIMITS, whole
+from relay.dialects.length_prefixed import UNPACK_LIMITS, parse_integer
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -98,7 +98,7 @@ def name_of(prefix: str, mod: int, seq: int) -> str:
 def mod_and_seq_of(prefix: str, name: str) -> tuple[int, int] | None:
     """Parse a procedure name into ``mod`` and ``seq``. Return None if it has a different format."""
     first, *numbers = name.split(".")
-    mod, seq = map(whole, numbers) if first == prefix and len(numbers) == 2 else (None, None)
+    mod, seq = map(parse_integer, numbers) if first == prefix and len(numbers) == 2 else (None, None)
     return None if mod is None or seq is None or mod not in SIGNED or seq not in SIGNED else (mod, seq)
 
 
@@ -114,6 +114,6 @@ def packet_of(prefix: str, message: Message, request: Packet | None) -> Packet |
     elif (mod_and_seq := mod_and_seq_of(prefix, message.name)) is not None:
         numbers = dict(zip(IN_NAME, mod_and_seq, strict=True))
     for key, text in (message.get(kinds.METADATA) or {}).items():
-        if key in NUMBERS and (value := whole(text)) is not None and value in SIGNED:
+        if key in NUMBERS and (value := parse_integer(text)) is not None and value in SIGNED:
             numbers[key] = value
     return Packet(data=message.body, **numbers) if "mod" in numbers else None

@@ -62,7 +62,7 @@ def parameters(params: bytes, type_: type[T]) -> T:
         raise BadBody(f"Params: {error}") from None
 
 
-def listed(params: bytes, services: Iterable[tuple[str, str]]) -> bytes:
+def list_functions(params: bytes, services: Iterable[tuple[str, str]]) -> bytes:
     """Build the result of the built-in function ``allrpcs``, which lists one provider's functions.
 
     Raises ``BadBody`` for invalid parameters.

@@ -114,7 +114,7 @@ class MajulaClientProtocol(DialectProtocol):
         if message.kind == kinds.EVENT:
             self.line.write(b"", shared.published("SUB_RESULT"), key, flags)
         elif message.kind == kinds.PUSH:
-            self.line.write(b"", packages.private(message, self._node.config.node), key, flags)
+            self.line.write(b"", packages.encode_private(message, self._node.config.node), key, flags)
         elif message.kind in ANSWERS:
             self._answered(message)
         elif message.kind == kinds.PULL:
@@ -137,7 +137,7 @@ class MajulaClientProtocol(DialectProtocol):
                 return (Message(kinds.PUBLISH, names.channel_of(package.topic), msgspec.json.encode(args), kinds.JSON),)
             case "SEND":
                 node, client = texts(args, "target_node", "target_client")
-                return (packages.sent(self._node.config.node, node, client, args.get("content"), 0),)
+                return (packages.build_push(self._node.config.node, node, client, args.get("content"), 0),)
             case "REGISTER_RPC" | "UNREGISTER_RPC":
                 kind = kinds.REGISTER if package.method == "REGISTER_RPC" else kinds.UNREGISTER
                 return (Message(kind, names.procedure_of(self._client, package.fun)),)
@@ -158,7 +158,7 @@ class MajulaClientProtocol(DialectProtocol):
             return NOTHING
         self._seq += 1
         self._calls[self._seq] = call
-        return (packages.called(self._node.config, node, provider, package.fun, args, self._seq),)
+        return (packages.build_call(self._node.config, node, provider, package.fun, args, self._seq),)
 
     def _built_in(self, call: _Call, provided: bool) -> bool:
         if (call.node, call.provider) != (self._node.config.node, names.INIT):

@@ -102,7 +102,7 @@ def write(frame: Frame, fragment_bytes: int) -> bytes:
     return b"".join(parts)
 
 
-def inside(frame: Frame, type_: type[T]) -> T:
+def decode_data(frame: Frame, type_: type[T]) -> T:
     """Decode the JSON in a message's ``Data``. Raises ``BadBody`` if it is invalid."""
     try:
         return msgspec.json.decode(frame.data, type=type_)

@@ -51,10 +51,10 @@ class DuplicateFilter:
         if age_s >= self._retention_s or len(self._new) >= self._half:
             self._old = self._new if age_s < 2 * self._retention_s else set()
             self._new, self._since_s = set(), now_s
-        mark = hash(key)
-        if mark in self._new or mark in self._old:
+        digest = hash(key)
+        if digest in self._new or digest in self._old:
             return True
-        self._new.add(mark)
+        self._new.add(digest)
         return False
 
 

@@ -174,7 +174,7 @@ class Network:
             self.neighbours.measure(link, frame.data, self.host.now())
             self._open_sessions()
         elif frame.type == frames.HEARTBEAT:
-            before, links = self.routes.hops, frames.inside(frame, LinkSet)
+            before, links = self.routes.hops, frames.decode_data(frame, LinkSet)
             if self.options.node in (links.get(link.peer) or ()):
                 self.neighbours.confirm(link, self.host.now())
             if not self.routes.merge(link.peer, links, self.host.now()):
@@ -225,7 +225,7 @@ class Network:
                 member.frame_received(frame)
 
     def _learn(self, frame: Frame) -> None:
-        message = frames.inside(frame, RaftMessage)
+        message = frames.decode_data(frame, RaftMessage)
         replica = self.replicas.get(message.group)
         response = None if replica is None else replica.receive(frame.source, message)
         if response is not None:

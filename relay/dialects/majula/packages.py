@@ -86,7 +86,7 @@ def value_of(message: Message) -> object:
         return message.body or None
 
 
-def private(push: Message, node_id: str) -> bytes:
+def encode_private(push: Message, node_id: str) -> bytes:
     """Encode a push as a PRIVATE_MESSAGE package."""
     user = push.get(kinds.FROM_USER, "") if push.sender is None else push.sender.user
     args = {"source_node": names.node_of(user) or node_id, "message": value_of(push)}
@@ -105,14 +105,14 @@ def texts(args: Args, *keys: str, missing: str = "") -> list[str]:
     return [str(each) for each in found]
 
 
-def sent(node_id: str, node: str, client: str, content: object, seq: int) -> Message:
+def build_push(node_id: str, node: str, client: str, content: object, seq: int) -> Message:
     """Build the push for a private message. Raises ``BadName`` for an invalid client ID."""
     check_id(client, "target_client")
     name, user = (names.PRIVATE, client) if node == node_id else (names.push_of(client), names.user_of(node))
     return Message(kinds.PUSH, name, msgspec.json.encode(content), kinds.JSON, 0, seq, {kinds.USER: user})
 
 
-def called(options: Majula, node: str, provider: str, function: str, args: Args, seq: int) -> Message:
+def build_call(options: Majula, node: str, provider: str, function: str, args: Args, seq: int) -> Message:
     """Build the call for an RPC."""
     local = node == options.node
     wait_s = max(options.call_timeout_s, LOCAL_CALL_S) if local else options.call_timeout_s

@@ -27,7 +27,7 @@ from relay.dialects.base import DialectScheduler, SharedEncoding
 from relay.dialects.length_prefixed import ANSWERS, LengthPrefixedProtocol, error_text, hello
 from relay.dialects.majula import frames, names
 from relay.dialects.majula.advertisements import RaftGroups, Services, Topics
-from relay.dialects.majula.builtin_functions import ALL_FUNCTIONS, OWN, listed
+from relay.dialects.majula.builtin_functions import ALL_FUNCTIONS, OWN, list_functions
 from relay.dialects.majula.frames import Frame
 from relay.dialects.payloads import checked, is_json
 from relay.dialects.registry import MAJULA
@@ -151,7 +151,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             case frames.RESPONSE:
                 self._response(frame)
             case frames.P2P:
-                private = frames.inside(frame, P2PMessage)
+                private = frames.decode_data(frame, P2PMessage)
                 fields: Fields = {kinds.USER: private.target_client}
                 self._to_core(Message(kinds.PUSH, names.PRIVATE, bytes(private.payload), kinds.JSON, fields=fields))
             case frames.TOPIC_INIT:
@@ -159,12 +159,12 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             case frames.TOPIC_EXIT:
                 self._subscribe(self._channels - {names.channel_of(frame.data)})
             case frames.TOPICS:
-                self._subscribe({names.channel_of(each) for each in frames.inside(frame, Topics).topics or ()})
+                self._subscribe({names.channel_of(each) for each in frames.decode_data(frame, Topics).topics or ()})
             case frames.RAFT_GROUPS:
-                groups = frames.inside(frame, RaftGroups).raft_groups or []
+                groups = frames.decode_data(frame, RaftGroups).raft_groups or []
                 self.groups = set(groups[: self._network.options.topics_max])
             case frames.SERVICES:
-                functions = (frames.inside(frame, Services).functions or {}).items()
+                functions = (frames.decode_data(frame, Services).functions or {}).items()
                 offered = {names.procedure_of(by, each) for each, by in functions if by not in EVERY_NODES}
                 self._change(self._procedures, offered, kinds.REGISTER, kinds.UNREGISTER)
 
@@ -197,8 +197,8 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         response = Response(pending.function, msgspec.Raw(result), error)
         try:
             self._send(frames.json_frame(frames.RESPONSE, response, invoke_id=pending.invoke_id))
-        except errors.BadBody as large:
-            response = Response(pending.function[:NAME_BYTES_MAX], NULL, str(large))
+        except errors.BadBody as too_large:
+            response = Response(pending.function[:NAME_BYTES_MAX], NULL, str(too_large))
             self._network.send(self.node, frames.json_frame(frames.RESPONSE, response, invoke_id=pending.invoke_id))
 
     # --- from the node ----------------------------------------------------------------------------------------------
@@ -224,7 +224,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             self._to_core(Message(begin, name, OFFER if begin == kinds.REGISTER else b"", kinds.JSON))
 
     def _request(self, frame: Frame) -> None:
-        network, request = self._network, frames.inside(frame, Request)
+        network, request = self._network, frames.decode_data(frame, Request)
         params = b"{}" if request.params == NULL else bytes(request.params)
         own = frame.entity == names.INIT
         pending = PendingRpc(frame.invoke_id, request.fun, params if own and request.fun in OWN else None)
@@ -233,7 +233,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             self.respond(pending, error=f"duplicate invokeId: {frame.invoke_id}")
         elif own and request.fun == ALL_FUNCTIONS:
             try:
-                self.respond(pending, listed(params, network.host.services()))
+                self.respond(pending, list_functions(params, network.host.services()))
             except errors.BadBody as error:
                 self.respond(pending, error=str(error))
         elif own and request.fun.startswith(OPENING):
@@ -244,7 +244,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             self._to_core(Message(kinds.PULL, name, params, kinds.JSON, 0, self.add_pending(pending), fields))
 
     def _response(self, frame: Frame) -> None:
-        response = frames.inside(frame, Response)
+        response = frames.decode_data(frame, Response)
         seq = self._calls.pop(frame.invoke_id, 0)
         if not seq:
             return

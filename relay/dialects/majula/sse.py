@@ -67,7 +67,7 @@ class MajulaSseProtocol(HttpStreamProtocol):
         if message.kind == kinds.EVENT:
             self._write(shared.published("PUBLISH"), key, flags)
         elif message.kind == kinds.PUSH and self._client:
-            self._write(packages.private(message, self._node_id), key, flags)
+            self._write(packages.encode_private(message, self._node_id), key, flags)
         elif message.kind == kinds.PING and not self._start:
             self.line.ping()
         elif message.kind == (kinds.REPLY if self._topic else kinds.WELCOME):

@@ -328,7 +328,7 @@ class Streams:
     def receive(self, frame: Frame) -> bool:
         """Handle a message, or return False if it does not concern a stream. Raises ``BadBody``."""
         if frame.type in (frames.DATA, frames.ACK, frames.RESEND):
-            piece = frames.inside(frame, StreamSegment)
+            piece = frames.decode_data(frame, StreamSegment)
             stub = self.stubs.get(piece.stub_id)
             if stub is not None and stub.node == frame.source:
                 stub.handle_segment(frame.type, piece)
@@ -357,7 +357,7 @@ class Streams:
         self._opening = {key: each for key, each in self._opening.items() if each[0] is not stub}
 
     def _opened(self, frame: Frame) -> None:
-        response = frames.inside(frame, Response)
+        response = frames.decode_data(frame, Response)
         opened = _Opened() if response.result == NULL else parameters(bytes(response.result), _Opened)
         stub, on_open = self._opening.pop((frame.source, frame.invoke_id))
         stub.peer = opened.peer_stub_id

@@ -78,6 +78,6 @@ def refusal(reason: int) -> int:
     return _BEFORE.get(reason, reason)
 
 
-def old_refusal(reason: int) -> int | None:
+def v311_refusal(reason: int) -> int | None:
     """Return the MQTT 3.1.1 return code for a rejected CONNECT, or None to close without a CONNACK."""
     return _OLD.get(refusal(reason))

@@ -98,7 +98,7 @@ class OutboundPublishes:
             elif session_state.window.full:
                 self.output.disconnect(kinds.SLOW_CONSUMER, BACKLOG_FULL)
         elif not self.counts or session_state.window.unnumbered():
-            if encoded.name and grant is not None and not grant.qos and self._as_others(grant):
+            if encoded.name and grant is not None and not grant.qos and self._can_share_packets(grant):
                 session_state.subscriptions.ready[message.name] = self.level  # Later events bypass this method.
             self._plain(encoded, retain, numbers, key, flags)
 
@@ -117,7 +117,7 @@ class OutboundPublishes:
             found = sender.session, sender.user, sender.device
         return found[0] == self.welcome.session or found[1:] == (self.welcome.user, self.welcome.device)
 
-    def _as_others(self, grant: DeliveryOptions) -> bool:
+    def _can_share_packets(self, grant: DeliveryOptions) -> bool:
         """Return whether this client can be sent the same encoded packets as other clients.
 
         That is possible if messages with the delivery options ``grant`` need no per-client encoding or bookkeeping.

@@ -194,8 +194,8 @@ class EncodedPublish(SharedEncoding):
 
 def _traced(pairs: list[Any], fields: Fields) -> list[Any]:
     """Update user properties with the message's current trace context."""
-    both = ((PARENT, kinds.TRACEPARENT), (STATE, kinds.TRACESTATE))
-    trace = {name: fields[number] for name, number in both if number in fields}
+    trace_headers = ((PARENT, kinds.TRACEPARENT), (STATE, kinds.TRACESTATE))
+    trace = {name: fields[number] for name, number in trace_headers if number in fields}
     known = [(key, trace.pop(key, value)) for key, value in pairs]
     return [*known, *trace.items()]
 

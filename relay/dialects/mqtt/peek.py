@@ -18,7 +18,7 @@ PEEK_BYTES_MAX: Final = 65_536
 """A CONNECT that is longer than this is assumed to need a persistent session."""
 
 
-def outlives(data: bytes) -> bool | None:
+def needs_persistent_session(data: bytes) -> bool | None:
     """Return whether the connection needs a persistent session, or None if more data is needed to tell.
 
     A persistent session is needed if the client asks to resume an earlier session, or asks for its session to be kept

@@ -285,7 +285,7 @@ class MqttProtocol(DialectProtocol):
             reason = codes.OF_ERRORS.get(self.refused.code, reason)
             if isinstance(self.refused, Unauthenticated) and self._has_credentials:
                 reason = codes.BAD_LOGIN
-        old = codes.old_refusal(reason)
+        old = codes.v311_refusal(reason)
         if self.level == V5:
             self.line.write(codec.packet(CONNACK, bytes((0, codes.refusal(reason))), self._reason(goodbye)))
         elif old is not None:

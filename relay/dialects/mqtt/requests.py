@@ -149,15 +149,15 @@ class SubscribeHandler:
         """Yield the requests for an UNSUBSCRIBE packet."""
         self.output.changed()
         answer = PendingAck(UNSUBACK, packet.id)
-        unwanted: list[str] = []
+        to_unsubscribe: list[str] = []
         for text in packet.filters:
             names = self.session_state.subscriptions.remove(text)
             answer.codes.append(codes.NO_SUBSCRIPTION if names is None else codes.SUCCESS)
-            unwanted += names or ()
-        answer.missing = len(unwanted)
-        if not unwanted:
+            to_unsubscribe += names or ()
+        answer.missing = len(to_unsubscribe)
+        if not to_unsubscribe:
             self._send_ack(answer)
-        for name in unwanted:
+        for name in to_unsubscribe:
             yield self._request(kinds.UNSUBSCRIBE, PendingRequest(name, answer), True)
 
     def refresh(self, token: str) -> Iterator[Message]:

@@ -54,13 +54,13 @@ class ScramExchange:
 
     def answer(self, final: str) -> str | None:
         """Verify the client-final message. Return the server-final message, or None if the proof is wrong."""
-        without, _, proof = final.rpartition(",p=")
-        fields = fields_of(without)
+        without_proof, _, proof = final.rpartition(",p=")
+        fields = fields_of(without_proof)
         header = base64.b64encode(self._header.encode()).decode()
         if (fields.get("c"), fields.get("r")) != (header, self._nonce):
             return None
         stored, server = scram_keys(base64.b64decode(self._known.key))
-        text = f"{self._bare},{self.server_first},{without}".encode()
+        text = f"{self._bare},{self.server_first},{without_proof}".encode()
         signature = hmac.digest(stored, text, "sha256")
         try:
             client_proof = base64.b64decode(proof, validate=True)

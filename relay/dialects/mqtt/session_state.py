@@ -58,15 +58,8 @@ class MqttSessionState:
     """
 
     __slots__ = (
-        "asked",
-        "exact",
-        "inbound_qos2",
-        "publish_keys",
-        "response_prefix",
-        "shared",
-        "subscriptions",
-        "window",
-    )
+        "asked", "exact", "inbound_qos2", "publish_keys", "response_prefix", "shared", "subscriptions", "window",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.subscriptions = Subscriptions()

@@ -94,8 +94,8 @@ def filter_of(text: str) -> TopicFilter:
             raise BadName(f"{text!r}: a wildcard must be a whole level")
         if level == "#" and position < len(levels):
             raise BadName(f"{text!r}: # must be the last level")
-    above = "/".join(levels[:-1])
-    found = [plain, above] if levels[-1] == "#" and above else [plain]
+    parent = "/".join(levels[:-1])
+    found = [plain, parent] if levels[-1] == "#" and parent else [plain]
     found = [own + names.to_name(each.removeprefix(own), "/", WILDCARDS) for each in found]
     for name in found:
         names.check_pattern(name)

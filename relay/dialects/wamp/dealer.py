@@ -84,7 +84,7 @@ class Dealer:
             return self._continue_call(message, options)
         own_name = message.procedure.startswith(OWN)
         if own_name:
-            own = wamp.own.call(message)
+            own = wamp.session_procedures.call(message)
             if own is not None:
                 return own
         try:

@@ -62,13 +62,13 @@ def reason(message: Message, description: str) -> str:
     return split(message.body.decode("utf-8", "replace"), f"wamp.{description}.revoked")[0]
 
 
-def split(text: str, otherwise: str) -> tuple[str, str]:
+def split(text: str, default: str) -> tuple[str, str]:
     """Split a reason of the form ``URI: message`` into its two parts.
 
-    Clients require a URI, so ``otherwise`` is used if the reason has none.
+    Clients require a URI, so ``default`` is used if the reason has none.
     """
     uri, _, words = text.partition(": ")
-    return (uri, words) if "." in uri and is_uri(uri) else (otherwise, text)
+    return (uri, words) if "." in uri and is_uri(uri) else (default, text)
 
 
 class ErrorData(msgspec.Struct, omit_defaults=True):

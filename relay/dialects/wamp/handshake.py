@@ -54,12 +54,12 @@ class ClientFeatures(msgspec.Struct, frozen=True):
     revocable: bool = False
     revocable_topics: bool = False
     progressive_calls: bool = False
-    opens: frozenset[str] = frozenset()
+    passthru_schemes: frozenset[str] = frozenset()
     autobahn_js: bool = False
     autobahn_python: bool = False
 
 
-def abilities(details: HelloDetails) -> ClientFeatures:
+def features_of(details: HelloDetails) -> ClientFeatures:
     """Derive a client's features from its HELLO."""
     known = _features(details, "callee")
     interruptible = "call_canceling" in known
@@ -107,7 +107,7 @@ class Handshake:
                 errors.NO_AUTH_METHOD, f"none of the methods {', '.join(offered)}; there are {', '.join(METHODS)}"
             )
         self.hello = hello
-        self.client = abilities(hello.details)
+        self.client = features_of(hello.details)
         self.realm = self._realm(hello.realm or "")
         if self.method == TICKET:
             return None

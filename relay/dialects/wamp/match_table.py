@@ -70,9 +70,9 @@ def entry(uri: str, match: str | None, own: bool = False) -> MatchEntry:
     if not uri:
         return MatchEntry(id_, match, uri, "**")
     whole, dot, _ = uri.rpartition(".")
-    beginning = names.to_name(uri)
-    names.check_name(beginning)  # The core does not store the prefix, so it does not validate it.
-    return MatchEntry(id_, match, uri, names.to_name(whole) + ".**" if dot else "**", beginning)
+    prefix = names.to_name(uri)
+    names.check_name(prefix)  # The core does not store the prefix, so it does not validate it.
+    return MatchEntry(id_, match, uri, names.to_name(whole) + ".**" if dot else "**", prefix)
 
 
 def prefix_of(each: MatchEntry) -> Fields | None:

@@ -37,7 +37,7 @@ Parts = tuple[bytes, bytes]
 NUMBERS: Final = frozenset((int, float, bool, type(None)))
 """Types that need no conversion. Skipping them speeds up large arrays."""
 
-_single: Final = msgspec.json.Decoder(tuple[Raw]).decode
+_decode_single: Final = msgspec.json.Decoder(tuple[Raw]).decode
 """Decodes an array of exactly one element, and stops early on a longer one."""
 
 
@@ -48,7 +48,7 @@ class ArgsKwargs(msgspec.Struct):
     kwargs: Raw = Raw(b"{}")
 
 
-_both: Final = msgspec.json.Decoder(ArgsKwargs).decode
+_decode_args_kwargs: Final = msgspec.json.Decoder(ArgsKwargs).decode
 
 
 def pack(args: bytes, kwargs: bytes) -> tuple[bytes, int]:
@@ -59,7 +59,7 @@ def pack(args: bytes, kwargs: bytes) -> tuple[bytes, int]:
         if args[:1] != b"[":
             raise msgspec.DecodeError("args: an array expected")
         try:
-            one = bytes(_single(args)[0])
+            one = bytes(_decode_single(args)[0])
         except msgspec.ValidationError:
             if args[1:-1].isspace():
                 return b"", kinds.RAW
@@ -83,10 +83,10 @@ def unpack(message: Message) -> Parts:
         return (b"[%b]" % checked(body), b"") if body else (b"", b"")
     if codec == kinds.WAMP:
         try:
-            both = _both(checked(body))
+            args_kwargs = _decode_args_kwargs(checked(body))
         except (msgspec.DecodeError, RecursionError) as error:
             raise BadBody(f"wamp body: {error}") from None
-        args, kwargs = bytes(both.args), bytes(both.kwargs)
+        args, kwargs = bytes(args_kwargs.args), bytes(args_kwargs.kwargs)
         if args[:1] != b"[" or kwargs[:1] != b"{":
             raise BadBody("wamp body: args has to be an array and kwargs an object")
         return args, b"" if kwargs in NOTHING else kwargs

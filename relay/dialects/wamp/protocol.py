@@ -77,7 +77,7 @@ class WampProtocol(DialectProtocol):
     def __init__(self, setting: ListenerSettings) -> None:
         super().__init__(setting)
         self.session_state: WampSessionState | None = None
-        self.opens: frozenset[str] = frozenset()
+        self.passthru_schemes: frozenset[str] = frozenset()
         """The features that the client announced for receiving payloads that the router does not decode.
 
         WAMP calls this payload passthru. The features determine which kinds of opaque payload the client accepts.
@@ -87,7 +87,7 @@ class WampProtocol(DialectProtocol):
         """Whether the client answers pings. If it does not, it has no idle timeout."""
         self.broker = Broker(self)
         self.dealer = Dealer(self)
-        self.own = SessionProcedures(self)
+        self.session_procedures = SessionProcedures(self)
         self._handshake = Handshake(setting.listener)
         self._refusal = ""
         self.requests = PendingRequests()
@@ -148,7 +148,7 @@ class WampProtocol(DialectProtocol):
             self._refusal = refused.uri
             raise RemoteProtocolError(str(refused)) from None
         if isinstance(message, m.Abort):
-            self.silenced()
+            self.suppress_goodbye()
             raise RemoteProtocolError(f"the client gave up: {message.reason}")
         raise RemoteProtocolError(f"{type(message).__name__.upper()} is not expected now")
 
@@ -159,7 +159,7 @@ class WampProtocol(DialectProtocol):
         self.dealer.revocable = client.revocable
         self.broker.revocable = client.revocable_topics
         self.dealer.progressive_calls = client.progressive_calls
-        self.opens = client.opens
+        self.passthru_schemes = client.passthru_schemes
         answer = self.setting.listener.wamp.cancel_error
         self.dealer.discards_cancelled = answer == "never" or (answer == "auto" and client.autobahn_js)
         self._resumable = bool(login.features)
@@ -217,14 +217,14 @@ class WampProtocol(DialectProtocol):
     def recall(self, memory: SessionState | None) -> SessionState | None:
         if isinstance(memory, WampSessionState):
             self.session_state = memory
-            self.broker, self.dealer, self.own, self.requests = (
-                memory.broker, memory.dealer, memory.own, memory.requests,
+            self.broker, self.dealer, self.session_procedures, self.requests = (
+                memory.broker, memory.dealer, memory.session_procedures, memory.requests,
             )  # fmt: skip
-            for part in (self.broker, self.dealer, self.own):
+            for part in (self.broker, self.dealer, self.session_procedures):
                 part.wamp = self
             memory.resumed()
         elif self._resumable:
-            self.session_state = WampSessionState(self.broker, self.dealer, self.own, self.requests)
+            self.session_state = WampSessionState(self.broker, self.dealer, self.session_procedures, self.requests)
         return self.session_state
 
     def knows(self, memory: SessionState) -> bool:
@@ -276,7 +276,7 @@ class WampProtocol(DialectProtocol):
         elif request_type is m.Publish:
             self.broker.published(request, detail, message)
         elif request_type is EventHistoryResult:
-            self.own.event(detail, encoded)
+            self.session_procedures.event(detail, encoded)
         elif request_type is m.Subscribe:
             self.broker.subscribed(request, detail)
         elif request_type is m.Register:
@@ -284,7 +284,7 @@ class WampProtocol(DialectProtocol):
         else:
             self.write_message(CODES[request_type] + 1, request)
 
-    def silenced(self) -> None:
+    def suppress_goodbye(self) -> None:
         """Suppress the GOODBYE or ABORT when the connection closes."""
         self._refusal = SILENCE
 
@@ -300,7 +300,7 @@ class WampProtocol(DialectProtocol):
 
     def will_messages(self) -> Iterable[tuple[float, Message]]:
         """Return the messages to publish when the session ends, even after a GOODBYE. WAMP calls them testaments."""
-        return self.own.will_messages()
+        return self.session_procedures.will_messages()
 
     def close_code(self, reason: int) -> int:
         """Return the WebSocket close code: 1001 if the client should reconnect, and otherwise 1000.
@@ -332,7 +332,7 @@ class WampProtocol(DialectProtocol):
 
     def supports_passthru(self, seal: Mapping[str, str]) -> bool:
         """Return whether the client announced support for this kind of opaque payload."""
-        return not seal or (ENCRYPTED if BARE in seal else PASSED_THROUGH) in self.opens
+        return not seal or (ENCRYPTED if BARE in seal else PASSED_THROUGH) in self.passthru_schemes
 
     def ping(self) -> None:
         """Send a ping. The reply also confirms that everything before it has arrived."""

@@ -169,7 +169,7 @@ class MsgPackSerializer:
     text = False
     _decode = staticmethod(msgspec.msgpack.Decoder(Incoming).decode)
     _elements = staticmethod(msgspec.msgpack.Decoder(list[Raw]).decode)
-    _loosely = staticmethod(msgspec.msgpack.Decoder(ext_hook=lambda code, data: None).decode)
+    _decode_ignoring_extensions = staticmethod(msgspec.msgpack.Decoder(ext_hook=lambda code, data: None).decode)
 
     def read(self, data: bytes) -> Any:
         try:
@@ -177,8 +177,8 @@ class MsgPackSerializer:
                 return self._decode(data)
             except msgspec.ValidationError:
                 elements = self._elements(data)
-                at = _payload_index(self._loosely(elements[0]) if elements else None, len(elements))
-                head = [_plain(self._loosely(each)) for each in elements[:at]]
+                at = _payload_index(self._decode_ignoring_extensions(elements[0]) if elements else None, len(elements))
+                head = [_plain(self._decode_ignoring_extensions(each)) for each in elements[:at]]
                 return self._decode(msgspec.msgpack.encode(head + elements[at:]))
         except FAULTS as error:
             raise RemoteProtocolError(f"invalid WAMP message: {error}") from None

@@ -220,10 +220,10 @@ def iso(unix_ms: float) -> str:
     return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _ms(time: datetime | None, otherwise: float) -> float:
+def _ms(time: datetime | None, default: float) -> float:
     """Convert a time to Unix milliseconds, assuming UTC if it has no time zone."""
     if time is None:
-        return otherwise
+        return default
     return (time if time.tzinfo is not None else time.replace(tzinfo=UTC)).timestamp() * 1000
 
 

@@ -34,12 +34,15 @@ class WampSessionState:
         _seen: The highest position written on any connection.
     """
 
-    __slots__ = ("_ping_position", "_received", "_seen", "broker", "dealer", "own", "position", "requests", "token")
+    __slots__ = (
+        "_ping_position", "_received", "_seen", "broker", "dealer", "position", "requests", "session_procedures",
+        "token",
+    )  # fmt: skip
 
     def __init__(self, broker: Broker, dealer: Dealer, own: SessionProcedures, requests: PendingRequests) -> None:
         self.broker = broker
         self.dealer = dealer
-        self.own = own
+        self.session_procedures = own
         self.requests = requests
         self.token = ""
         self.position = 0

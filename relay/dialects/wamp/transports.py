@@ -247,7 +247,7 @@ class RawSocket(WampProtocol):
         elif self._limit < WELCOME_FITS:
             refusal = TOO_SMALL
         if refusal:
-            self.silenced()
+            self.suppress_goodbye()
             self.line.write(bytes((MAGIC, refusal << 4, 0, 0)))
             raise RemoteProtocolError(f"RawSocket handshake rejected with error code {refusal}")
         self._handshake_done = True

@@ -145,7 +145,7 @@ class FileHttpApi:
             return await self._get(request)
         repository, stored = self._store, await self._upload(request)
         record = stored.record
-        offset = record.size if record.whole else await repository.note(stored)
+        offset = record.size if record.whole else await repository.sync_upload(stored)
         if offset == record.size:
             await repository.finish(stored)  # the request with the last bytes may have been interrupted
         headers = [(b"Upload-Offset", b"%d" % offset), (b"Upload-Length", b"%d" % record.size), NO_STORE]
@@ -168,7 +168,7 @@ class FileHttpApi:
         async for data in request:
             await repository.write(stored, partial(_append, offset, data))
             offset += len(data)
-        await (repository.finish(stored) if offset == stored.record.size else repository.note(stored))
+        await (repository.finish(stored) if offset == stored.record.size else repository.sync_upload(stored))
         return b"Upload-Offset", b"%d" % offset
 
     async def _upload(self, request: Request) -> StoredFile:

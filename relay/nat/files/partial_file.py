@@ -32,10 +32,10 @@ def disk() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise _of_disk(error) from error
+        raise _disk_error(error) from error
 
 
-def _of_disk(error: OSError) -> RelayError:
+def _disk_error(error: OSError) -> RelayError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         return LimitExceeded("the receiver's disk is full; free some space, then send again to resume", temporary=False)
     if error.errno == errno.ELOOP:
@@ -196,10 +196,10 @@ class PartialFile:
         if os.fstat(self._descriptor).st_nlink > 1:
             raise OSError(errno.EMLINK, "the partial file has another hard link")
         count = chunks_of(self.size)
-        noted = os.pread(self._descriptor, count * HASH_BYTES, self.size)
+        stored_hashes = os.pread(self._descriptor, count * HASH_BYTES, self.size)
         hashes = bytearray(count * HASH_BYTES)
-        for chunk in range(len(noted) // HASH_BYTES):
-            digest = noted[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES]
+        for chunk in range(len(stored_hashes) // HASH_BYTES):
+            digest = stored_hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES]
             if digest != _NONE and digest == _hash(self._descriptor, self.size, chunk):
                 hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] = digest
                 self.done += chunk_bytes(self.size, chunk)

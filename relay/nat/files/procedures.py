@@ -56,7 +56,7 @@ class FileProcedures:
         """Complete an upload. The reply is sent once the file is on disk."""
         stored = self._store.find(ctx.session.identity, transfer, sending=True)
         await self._store.finish(stored)
-        return stored.record.shown()
+        return stored.record.info()
 
     @app.pull
     async def cancel(self, ctx: app.Context, transfer: str) -> None:

@@ -66,7 +66,7 @@ class FileMetadata(msgspec.Struct):
     whole: bool = False
     tus_metadata: str = ""
 
-    def shown(self) -> StoredFileInfo:
+    def info(self) -> StoredFileInfo:
         """Return the description that the sender and recipient see."""
         path = f"{PATH}/{self.id}?key={self.key}"
         return StoredFileInfo(
@@ -78,11 +78,11 @@ class FileMetadata(msgspec.Struct):
 class StoredFile:
     """The runtime state of a stored file.
 
-    ``turn`` is a lock that serializes access to the partial file ``part``. ``used_at`` is None until the first write.
+    ``lock`` is a lock that serializes access to the partial file ``part``. ``used_at`` is None until the first write.
     """
 
     record: FileMetadata
-    turn: DeferredLock = attrs.field(factory=DeferredLock)
+    lock: DeferredLock = attrs.field(factory=DeferredLock)
     part: PartialFile | None = None
     used_at: float | None = None
     removed: bool = False
@@ -149,10 +149,10 @@ class FileRepository:
         record = FileMetadata(id_, key, identity.realm, identity.user, to, name, size, root, keep_s, expires_at)
         record.tus_metadata = tus_metadata
         stored = self.files[id_] = StoredFile(record)
-        promised = sum(each.record.size - (each.part.done if each.part else 0) for each in self._open)
+        reserved_bytes = sum(each.record.size - (each.part.done if each.part else 0) for each in self._open)
 
         def create() -> None:
-            check_free_space(self._directory, size + promised + config.free_bytes_min)
+            check_free_space(self._directory, size + reserved_bytes + config.free_bytes_min)
             self._save(stored.record)
 
         try:
@@ -182,7 +182,7 @@ class FileRepository:
         """List the complete files addressed to ``identity``, in order of expiry."""
         records = [each.record for each in self.files.values()]
         found = [each for each in records if each.whole and (each.realm, each.to) == (identity.realm, identity.user)]
-        return [each.shown() for each in sorted(found, key=lambda each: each.expires_at)[:LIST_MAX]]
+        return [each.info() for each in sorted(found, key=lambda each: each.expires_at)[:LIST_MAX]]
 
     async def write(self, stored: StoredFile, work: Callable[[PartialFile], T]) -> T:
         """Run ``work`` on an unfinished file in a thread, once the earlier operations on that file have completed."""
@@ -210,7 +210,7 @@ class FileRepository:
 
         return await self._run(stored, run)
 
-    async def note(self, stored: StoredFile) -> int:
+    async def sync_upload(self, stored: StoredFile) -> int:
         """Sync an HTTP upload to disk and return its offset."""
 
         def save(part: PartialFile) -> int:
@@ -316,7 +316,7 @@ class FileRepository:
 
         # Cancelling the caller must not release the lock while the thread is still using the file.
         result: Deferred[T] = Deferred()
-        stored.turn.run(self._in_thread, run).chainDeferred(result)
+        stored.lock.run(self._in_thread, run).chainDeferred(result)
         return await result
 
     def _save(self, record: FileMetadata) -> None:

@@ -73,13 +73,13 @@ def answer_at(datagram: bytes, source: HostPort, own_addresses: AlternateAddress
     origin = (other if change & CHANGE_HOST else own)[0], (other if change & CHANGE_PORT else own)[1]
     attributes |= {stun.OTHER_ADDRESS: other, stun.RESPONSE_ORIGIN: origin, stun.MAPPED_ADDRESS: seen}
     return BindingResponse(
-        _fitting(request, attributes, len(datagram)),
+        _reply_within_limit(request, attributes, len(datagram)),
         (source[0], requested.get(stun.RESPONSE_PORT) or source[1]),
         origin,
     )
 
 
-def _fitting(request: StunMessage, attributes: dict[int, Any], size: int) -> bytes:
+def _reply_within_limit(request: StunMessage, attributes: dict[int, Any], size: int) -> bytes:
     while len(found := stun.reply(request, attributes)) > AMPLIFICATION_MAX * size:
         attributes.popitem()
     return found

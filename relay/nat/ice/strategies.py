@@ -54,7 +54,7 @@ class StrategyStats:
         self.tried: Counter[tuple[Kind, Kind, Method]] = Counter()
         self.opened: Counter[tuple[Kind, Kind, Method]] = Counter()
 
-    def note(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
+    def record(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
         """Record the result of an attempt."""
         self.tried[caller, callee, method] += 1
         self.opened[caller, callee, method] += opened

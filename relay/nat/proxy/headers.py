@@ -120,23 +120,23 @@ def _parse_response(head: bytes) -> ResponseHeaders:
     if match is None:
         raise BadBackendResponse("its response is not valid HTTP/1.1")
     lines: list[bytes] = []
-    ours: dict[bytes, bytes] = {}
+    hop_headers: dict[bytes, bytes] = {}
     for line in match[4].split(b"\r\n")[:-1]:
         name, _, value = line.partition(b":")
         name = name.lower()
         if name in HOP_BY_HOP:
             value = value.strip(b" \t")
-            ours[name] = ours[name] + b"," + value if name in ours else value
+            hop_headers[name] = hop_headers[name] + b"," + value if name in hop_headers else value
         else:
             lines.append(line)
-    named = _words(ours.get(b"connection", b""))
+    named = _words(hop_headers.get(b"connection", b""))
     if named - {b"close", b"keep-alive", b""}:
         lines = [each for each in lines if each.partition(b":")[0].lower() not in named]
-    length = _length(ours.get(b"content-length"), ours.get(b"transfer-encoding"))
+    length = _length(hop_headers.get(b"content-length"), hop_headers.get(b"transfer-encoding"))
     keep_alive = b"close" not in named and (match[1] == b"1" or b"keep-alive" in named)
     first = b"HTTP/1.1 " + (match[2] if len(match[2]) > len(match[3]) else match[3] + b" ")
     return ResponseHeaders(
-        int(match[3]), b"\r\n".join([first, *lines, b""]), length, keep_alive, ours.get(b"upgrade", b"")
+        int(match[3]), b"\r\n".join([first, *lines, b""]), length, keep_alive, hop_headers.get(b"upgrade", b"")
     )
 
 

@@ -107,15 +107,15 @@ class HealthCheck(TimerEntry):
         else:
             link.transport.write(request)
 
-    def _record_result(self, otherwise: str) -> None:
+    def _record_result(self, default: str) -> None:
         """Update the backend's state from the response status.
 
-        ``otherwise`` is the error to report if no status was received.
+        ``default`` is the error to report if no status was received.
         """
         health, backend = self._pool.options.health, self._backend
         assert health is not None
         match = _STATUS.match(self._first)
-        reason = otherwise if match is None else "" if match[1][:1] in b"23" else f"status {match[1].decode()}"
+        reason = default if match is None else "" if match[1][:1] in b"23" else f"status {match[1].decode()}"
         self.end()
         self._wheel.add(self, health.every_s)
         self._contrary_results = self._contrary_results + 1 if bool(reason) != backend.down else 0

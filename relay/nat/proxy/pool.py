@@ -46,8 +46,8 @@ class Pool:
         self._now = now
         self._changed = changed
         self._ready: list[Backend] = []
-        self._turn = 0
-        self._even = True
+        self._round_robin_index = 0
+        self._equal_shares = True
 
     def use(self, options: config.Pool, backends: list[Backend]) -> None:
         """Replace the pool's options and backends."""
@@ -62,10 +62,10 @@ class Pool:
         ``key`` is the value to hash under the ``hash`` policy, or the request's cookie under the ``cookie`` policy.
         """
         ready, options = self._ready, self.options
-        if self._even and ready and not tried:
+        if self._equal_shares and ready and not tried:
             # Fast path: plain round robin.
-            self._turn += 1
-            backend = ready[self._turn % len(ready)]
+            self._round_robin_index += 1
+            backend = ready[self._round_robin_index % len(ready)]
             if backend.active < options.requests_max:
                 return backend
         free = [each for each in self.backends if each not in tried and each.active < options.requests_max]
@@ -82,8 +82,8 @@ class Pool:
         if options.policy == "two_choices":
             return min(random.sample(free, 2), key=_load)
         if options.policy == "least_connections":
-            self._turn += 1
-            at = self._turn % len(free)  # break ties in rotation
+            self._round_robin_index += 1
+            at = self._round_robin_index % len(free)  # break ties in rotation
             return min(free[at:] + free[:at], key=_load)
         return _by_credit(free)
 
@@ -130,7 +130,9 @@ class Pool:
             grown = max(SHARE_MIN, (now - each.since) / options.slow_start_s) if each.starting else 1.0
             each.share = grown * (1 if options.policy == "round_robin" else each.target.weight)
         self._ready = [each for each in self.backends if not (each.down or each.draining or each.ejected_until)]
-        self._even = options.policy in ("round_robin", "weighted") and len({each.share for each in self._ready}) == 1
+        self._equal_shares = (
+            options.policy in ("round_robin", "weighted") and len({each.share for each in self._ready}) == 1
+        )
         self._changed()
 
 

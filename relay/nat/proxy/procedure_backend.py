@@ -159,7 +159,7 @@ class MemoryPipeEnd:
             self._protocol = None
             protocol.connectionLost(connectionDone)
 
-    def _nothing(self, *result: object) -> None:
+    def _ignore(self, *result: object) -> None:
         pass
 
     # --- what is used of a transport --------------------------------------------------------------------------------
@@ -170,4 +170,4 @@ class MemoryPipeEnd:
         self.other.expect(None)
 
     abortConnection = loseConnection
-    pauseProducing = resumeProducing = registerProducer = unregisterProducer = _nothing
+    pauseProducing = resumeProducing = registerProducer = unregisterProducer = _ignore

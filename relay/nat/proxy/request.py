@@ -59,33 +59,10 @@ class RequestForwarder:
     """
 
     __slots__ = (
-        "_address",
-        "_answering",
-        "_backend",
-        "_chunked",
-        "_connection",
-        "_cookie",
-        "_framing",
-        "_head",
-        "_interim",
-        "_keep_alive",
-        "_key",
-        "_link",
-        "_paused",
-        "_pool",
-        "_proxy",
-        "_request_headers",
-        "_response_buffer",
-        "_reusable",
-        "_started_at",
-        "_status",
-        "_target",
-        "_tried",
-        "_upgrading",
-        "_whole",
-        "_work",
-        "_writer",
-        "body",
+        "_address", "_answering", "_backend", "_chunked", "_complete_body", "_connection", "_cookie", "_framing",
+        "_head", "_interim", "_keep_alive", "_key", "_link", "_operation", "_paused", "_pool", "_proxy",
+        "_request_headers", "_response_buffer", "_reusable", "_started_at", "_status", "_target", "_tried",
+        "_upgrading", "_writer", "body",
     )  # fmt: skip
 
     def __init__(
@@ -115,9 +92,9 @@ class RequestForwarder:
         self._address = address
         self._key = b""
         self._tried: tuple[Backend, ...] = ()
-        self._whole: bytes | None = b""
+        self._complete_body: bytes | None = b""
         """The request body, if all of it arrived with the headers."""
-        self._work: Deferred[Any] | None = None
+        self._operation: Deferred[Any] | None = None
         self._writer: ResponseWriter | None = None
         self._started_at = 0.0
         if head.length:
@@ -137,7 +114,7 @@ class RequestForwarder:
             if body.failure is not None:
                 self._refuse(body.failure)
                 return
-            self._whole = body.at_once()
+            self._complete_body = body.at_once()
         if self._pool.keyed:
             self._find_key()
         self._try()
@@ -190,12 +167,12 @@ class RequestForwarder:
             name = options.hash_by.partition(":")[2].lower().encode()
             self._key = dict(headers).get(name) or self._address.encode()
 
-    def _try(self, otherwise: HttpError = NO_BACKEND, fresh: bool = False) -> None:
+    def _try(self, default: HttpError = NO_BACKEND, fresh: bool = False) -> None:
         """Choose a backend and send it the request. ``fresh`` forces a new connection."""
         pool = self._pool
         backend = pool.choose(self._key, self._tried) if len(self._tried) < self._proxy.options.tries_max else None
         if backend is None:
-            self._refuse(otherwise)
+            self._refuse(default)
             return
         self._backend = backend
         backend.active += 1
@@ -208,14 +185,14 @@ class RequestForwarder:
             return
         link = BackendConnection(backend)
         self._connection.watch()
-        work = self._work = maybeDeferred(backend.target.opener.open, link, self._connection.client)
+        work = self._operation = maybeDeferred(backend.target.opener.open, link, self._connection.client)
         work.addBoth(self._opened, work, link)
 
     def _opened(self, result: object, work: Deferred[Any], link: BackendConnection) -> None:
-        if work is not self._work:
+        if work is not self._operation:
             link.drop()  # cancelled
             return
-        self._work = None
+        self._operation = None
         if isinstance(result, Failure):
             self._failed(result.getErrorMessage() or type(result.value).__name__, NO_ANSWER, may_retry=True)
         elif not link.usable:
@@ -224,7 +201,7 @@ class RequestForwarder:
             self._send(link)
 
     def _send(self, link: BackendConnection) -> None:
-        head, request_headers, whole = self._head, self._request_headers, self._whole
+        head, request_headers, complete_body = self._head, self._request_headers, self._complete_body
         self._link = link
         link.user = self
         link.backend.requests += 1
@@ -233,17 +210,17 @@ class RequestForwarder:
             if request_headers.upgrade and not head.old:
                 self._upgrading = True
                 last += b"Connection: upgrade\r\nUpgrade: %b\r\n" % request_headers.upgrade
-        elif whole is None and head.length == CHUNKED:
+        elif complete_body is None and head.length == CHUNKED:
             last = b"Transfer-Encoding: chunked\r\n"
         else:
-            last = b"Content-Length: %d\r\n" % (head.length if whole is None else len(whole))
+            last = b"Content-Length: %d\r\n" % (head.length if complete_body is None else len(complete_body))
         first = f"{head.method} {self._target} HTTP/1.1\r\n".encode("latin-1")
         self._connection.watch()
         link.transport.write(
             b"%b%bX-Request-Id: %b\r\n%b\r\n%b"
-            % (first, request_headers.lines, request_headers.id or self._proxy.id(), last, whole or b"")
+            % (first, request_headers.lines, request_headers.id or self._proxy.id(), last, complete_body or b"")
         )
-        if whole is None:
+        if complete_body is None:
             self._stream(link)
 
     def _stream(self, link: BackendConnection) -> None:
@@ -253,13 +230,13 @@ class RequestForwarder:
         writer = self._writer = ResponseWriter(connection.factory.later, connection.watch)
         link.transport.registerProducer(writer, True)
         sending = writer.send(link.transport.write, self.body.pieces(), None, self._head.length == CHUNKED)
-        work = self._work = Deferred.fromCoroutine(sending)
+        work = self._operation = Deferred.fromCoroutine(sending)
         work.addBoth(self._sent, work)
 
     def _sent(self, result: object, work: Deferred[None]) -> None:
-        if work is not self._work:
+        if work is not self._operation:
             return  # cancelled
-        self._work = None
+        self._operation = None
         if isinstance(result, Failure):
             if not isinstance(result.value, HttpError):
                 result.raiseException()
@@ -277,11 +254,11 @@ class RequestForwarder:
         """Handle data from the backend."""
         try:
             if self._answering:
-                self._pass(b"", data)
+                self._forward_response(b"", data)
             else:
                 self._read_head(self._response_buffer + data if self._response_buffer else data)
         except (BadBackendResponse, BadFraming) as error:
-            self._broke(str(error), False)
+            self._backend_failed(str(error), False)
 
     def closed(self, clean: bool) -> None:
         """Handle the end of the backend connection."""
@@ -292,7 +269,7 @@ class RequestForwarder:
             self._connection.finished(self._keep_alive)
         else:
             no_response = not (self._answering or self._response_buffer or self._interim)
-            self._broke(
+            self._backend_failed(
                 f"it closed the connection before {'' if no_response else 'the end of '}its answer", no_response
             )
 
@@ -354,9 +331,9 @@ class RequestForwarder:
         self._keep_alive = keep_alive
         if not keep_alive or head.old:
             lines += b"Connection: keep-alive\r\n" if keep_alive else b"Connection: close\r\n"
-        self._pass(b"%b%b%b\r\n" % (answer.lines, self._cookie, lines), data)
+        self._forward_response(b"%b%b%b\r\n" % (answer.lines, self._cookie, lines), data)
 
-    def _pass(self, start: bytes, data: bytes) -> None:
+    def _forward_response(self, start: bytes, data: bytes) -> None:
         """Write ``start`` to the client, followed by the response body bytes in ``data``.
 
         If ``data`` is malformed, raise ``BadFraming`` without writing anything.
@@ -408,12 +385,12 @@ class RequestForwarder:
 
     # --- completion -------------------------------------------------------------------------------------------------
 
-    def _broke(self, reason: str, no_response: bool) -> None:
+    def _backend_failed(self, reason: str, no_response: bool) -> None:
         link, backend = self._link, self._backend
         assert link is not None and backend is not None
         if not (no_response and link.used):
             self._failed(reason, NO_ANSWER, may_retry=False)
-        elif self._whole is not None and self._head.method in IDEMPOTENT:
+        elif self._complete_body is not None and self._head.method in IDEMPOTENT:
             self._release_backend(False, report=False)
             self._try(NO_ANSWER, fresh=True)
         else:
@@ -448,8 +425,8 @@ class RequestForwarder:
         connection.finished(keep_alive)
 
     def _release_backend(self, reusable: bool, report: bool = True) -> BackendConnection | None:
-        link, backend, work = self._link, self._backend, self._work
-        self._link = self._backend = self._work = None
+        link, backend, work = self._link, self._backend, self._operation
+        self._link = self._backend = self._operation = None
         if backend is None:
             return None
         backend.active -= 1

@@ -38,8 +38,8 @@ class MuxConnection(Protocol):
     def write(self, data: bytes) -> None:
         """Send ``data``."""
 
-    def cut(self, gently: bool) -> None:
-        """Close the connection, flushing it first if ``gently`` is set. The carrier gets no further callbacks."""
+    def cut(self, graceful: bool) -> None:
+        """Close the connection, flushing it first if ``graceful`` is set. The carrier gets no further callbacks."""
 
 
 class ServerMuxSession:
@@ -100,13 +100,13 @@ class ServerMuxSession:
         """Record whether the connection can accept more data."""
         self.mux.writable(is_writable)
 
-    def cut(self, gently: bool = False) -> None:
+    def cut(self, graceful: bool = False) -> None:
         """Close the current connection but keep the streams."""
         connection, self._connection = self._connection, None
         if connection is not None:
             self._lost_at = self._now()
             self.mux.pipe.detach()
-            connection.cut(gently)
+            connection.cut(graceful)
             self._changed()
 
     def close(self, reason: str) -> None:
@@ -145,5 +145,5 @@ class ServerMuxSession:
 
     def left(self, reason: str) -> None:
         """Close the connection and report that the carrier has ended."""
-        self.cut(gently=True)
+        self.cut(graceful=True)
         self._ended(self)

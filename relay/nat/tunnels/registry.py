@@ -68,7 +68,7 @@ class TunnelRegistry:
         self._make_ingress = make_ingress
         self._random_bytes = random_bytes
         self._stopping = stopping
-        self._of: dict[Session, ServerMuxSession] = {}
+        self._by_session: dict[Session, ServerMuxSession] = {}
 
     def lease(self, session: Session, ticket: str) -> Lease:
         """Resume the user's carrier that ``ticket`` identifies, or create a new one. Raises ``RelayError``."""
@@ -76,7 +76,7 @@ class TunnelRegistry:
             raise errors.Denied("no permission `expose`")
         if self._stopping():
             raise errors.Unavailable("the node is draining and accepts no new tunnels")
-        config, mux_session, before = self.accounts.config, self.mux_sessions.get(ticket), self._of.get(session)
+        config, mux_session, before = self.accounts.config, self.mux_sessions.get(ticket), self._by_session.get(session)
         if (
             mux_session is not None
             and (mux_session.owner[0], mux_session.identity.user) != (session.realm.name, session.user)
@@ -92,8 +92,8 @@ class TunnelRegistry:
                 lease, session, self._wheel.clock.seconds, self._soon, self._ended
             )
         if mux_session.session is not None:
-            self._of.pop(mux_session.session, None)
-        mux_session.session, self._of[session] = session, mux_session
+            self._by_session.pop(mux_session.session, None)
+        mux_session.session, self._by_session[session] = session, mux_session
         self._check(mux_session, session)
         return msgspec.structs.replace(mux_session.lease, tunnels=tuple(mux_session.tunnels))
 
@@ -104,7 +104,7 @@ class TunnelRegistry:
 
     def mux_session_of(self, session: Session) -> ServerMuxSession:
         """Return the session's carrier. Raises ``NotFound``."""
-        mux_session = self._of.get(session)
+        mux_session = self._by_session.get(session)
         if mux_session is None:
             raise errors.NotFound(f"this session has no carrier: call {PREFIX}.carrier first", temporary=True)
         return mux_session
@@ -174,7 +174,7 @@ class TunnelRegistry:
 
         If the node is draining, the carrier's tunnels are closed instead, and its open streams are allowed to finish.
         """
-        mux_session = self._of.pop(session, None)
+        mux_session = self._by_session.pop(session, None)
         if mux_session is None:
             return
         mux_session.session = None
@@ -199,7 +199,7 @@ class TunnelRegistry:
     def _ended(self, mux_session: ServerMuxSession) -> None:
         del self.mux_sessions[mux_session.lease.ticket]
         if mux_session.session is not None:
-            del self._of[mux_session.session]
+            del self._by_session[mux_session.session]
         for tunnel in list(mux_session.tunnels.values()):
             self.close(tunnel)
 
@@ -244,7 +244,11 @@ class TunnelRegistry:
         others = (each for each in self.names.values() if each.owner != mux_session.owner)
         if request.host and any(each.request.host == request.host for each in others):
             raise errors.Conflict(f"the host {request.host} belongs to another user's tunnel; choose another")
-        fits = name is not None and _terms(name.request) == _terms(request) and request.port in (0, name.ingress.port)
+        fits = (
+            name is not None
+            and _shared_settings(name.request) == _shared_settings(request)
+            and request.port in (0, name.ingress.port)
+        )
         # Existing tunnels are replaced by an "alone" request, or by an incompatible one if all are disconnected.
         leaving = [] if name is None else name.tunnels
         if request.balance != "alone" and (fits or any(each.mux_session.attached for each in leaving)):
@@ -272,6 +276,6 @@ class TunnelRegistry:
         return name
 
 
-def _terms(request: TunnelRequest) -> object:
+def _shared_settings(request: TunnelRequest) -> object:
     """Return the settings on which all tunnels of an endpoint must agree."""
     return request.kind, request.host, request.path, request.balance, request.allow, request.deny

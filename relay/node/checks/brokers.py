@@ -53,9 +53,9 @@ def _broker(path: str, broker: Broker) -> Iterator[str]:
     if find_spec(kind.needs) is None:
         yield f"{path}: the client for {broker.kind} is not installed; {install_hint(kind.extra)}"
     elif broker.kind == "kafka" and broker.options:
-        from relay.bridges.brokers.kafka import wrong_options
+        from relay.bridges.brokers.kafka import options_error
 
-        if wrong := wrong_options(broker.options):
+        if wrong := options_error(broker.options):
             yield f"{path}.options: {wrong}"
     for at, server in enumerate(broker.servers):
         try:

@@ -122,7 +122,7 @@ class FileService(NodeService):
             raise errors.Unsupported(OFF)
 
     def _arrived(self, record: FileMetadata) -> None:
-        message = Message(kinds.PUSH, f"{STORE}.stored", msgspec.json.encode(record.shown()), kinds.JSON)
+        message = Message(kinds.PUSH, f"{STORE}.stored", msgspec.json.encode(record.info()), kinds.JSON)
         self._node[CoreService].access.push_user(record.realm, record.to, "", message)
 
 

@@ -45,10 +45,10 @@ def equip(listener_context: ListenerContext, node: NodeServices) -> None:
     place = node.place
     if place is None:
         return
-    listener_context.sharers = place.count
+    listener_context.process_count = place.count
     if listener_context.listener.transport != "stream":
         listener_context.workers = DatagramHandoff(listener_context.name, node)
     elif place.number:
         passed = listener_context.handoff = HttpHandoff(listener_context, node.reactor, place.folder)
-        listener_context.pages = listener_context.pages and passed
-        listener_context.calls = listener_context.calls and passed
+        listener_context.http = listener_context.http and passed
+        listener_context.grpc = listener_context.grpc and passed

@@ -26,7 +26,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.dialects.mqtt.peek import outlives
+from relay.dialects.mqtt.peek import needs_persistent_session
 from relay.http.connection import HEAD_END
 from relay.protocols.detection import ProtocolDetector
 from relay.protocols.listener_context import ListenerContext, PendingConnection, pass_on
@@ -93,7 +93,7 @@ class HttpHandoff:
         Return None if more bytes are needed to decide. Plain HTTP requests are handed off later, by ``RequestHead``.
         """
         if protocol == MQTT:
-            return outlives(data)
+            return needs_persistent_session(data)
         if protocol != HTTP:
             return False
         end = data.find(HEAD_END)

@@ -88,14 +88,14 @@ class DeadlineHeap(Generic[D]):
         self._call = None
         now, times = max(self._now(), self._call_at), self._times  # the reactor's clock may lag slightly
         # Collect the entries first, so that those added by a callback expire in a later reactor iteration.
-        passed = []
+        expired = []
         while times and times[0] <= now:
             at = heapq.heappop(times)
             for entry in self._buckets.pop(at):
                 if entry.due == at:
                     entry.due = 0.0
-                    passed.append(entry)
-        for entry in passed:
+                    expired.append(entry)
+        for entry in expired:
             try:
                 self._expire(entry)
             except Exception:  # noqa: BLE001 - a bug in one connection must not affect the others

@@ -141,9 +141,9 @@ class SseFormat:
         """Add the ID ``event_id`` to an encoded event."""
         return b"id: %b\n%b" % (event_id.encode(), event)
 
-    def notice(self, name: str, details: dict[str, object], back_ms: int = 0) -> bytes:
-        """Encode a named event about the stream itself. ``back_ms`` is the client's reconnect delay."""
-        return encode(ServerSentEvent(msgspec.json.encode(details).decode(), name=name, retry_ms=back_ms or None))
+    def notice(self, name: str, details: dict[str, object], retry_ms: int = 0) -> bytes:
+        """Encode a named event about the stream itself. ``retry_ms`` is the client's reconnect delay."""
+        return encode(ServerSentEvent(msgspec.json.encode(details).decode(), name=name, retry_ms=retry_ms or None))
 
     def begin(self, event_id: str) -> bytes:
         """Return an event whose ID is the starting position ``event_id``, or an SSE comment if ``event_id`` is empty.
@@ -169,7 +169,7 @@ class JsonLinesFormat:
         """Add the ID ``event_id`` to an encoded event."""
         return b'{"id":"%b",%b' % (event_id.encode(), event[1:])
 
-    def notice(self, name: str, details: dict[str, object], back_ms: int = 0) -> bytes:
+    def notice(self, name: str, details: dict[str, object], retry_ms: int = 0) -> bytes:
         """Encode a line about the stream itself."""
         return msgspec.json.encode({"event": name, **details}) + b"\n"
 
@@ -326,8 +326,8 @@ class EventStreamProtocol(HttpStreamProtocol):
             self._positions[name] = shared.event_id
         return gap + (event if self._unanswered else self._format.with_id(self.event_id, event))
 
-    def _notice(self, name: str, back_ms: int = 0, **details: object) -> None:
-        self.line.write(self._format.notice(name, details, back_ms))
+    def _notice(self, name: str, retry_ms: int = 0, **details: object) -> None:
+        self.line.write(self._format.notice(name, details, retry_ms))
 
     def _joined(self, message: Message) -> None:
         """Record the position in a subscribe reply. Report a gap if the missed events could not be recovered."""
@@ -382,5 +382,5 @@ class EventStreamProtocol(HttpStreamProtocol):
 
     def _end(self, goodbye: Goodbye) -> None:
         if self._buffered is None:
-            back_ms = goodbye.reconnect_after_ms
-            self._notice("end", back_ms, reason=goodbye.name, reconnect=goodbye.reconnect, text=goodbye.text)
+            retry_ms = goodbye.reconnect_after_ms
+            self._notice("end", retry_ms, reason=goodbye.name, reconnect=goodbye.reconnect, text=goodbye.text)

@@ -59,14 +59,14 @@ class RequestHead(SetupProtocol):
         data, self.data = self.data, b""
         websockets = listener_context.websockets
         if websockets is not None and (
-            listener_context.pages is None or (UPGRADE.search(data, 0, end) and not _is_routed(listener_context, data))
+            listener_context.http is None or (UPGRADE.search(data, 0, end) and not _is_routed(listener_context, data))
         ):
             refusal = websockets.serve(self.arrival, self.transport, data, end + len(HEAD_END))
             if refusal:
                 self.refuse(refusal)
-        elif listener_context.pages is not None:
+        elif listener_context.http is not None:
             self.arrival.arrived()
-            pass_on(self.transport, listener_context.pages.serve(self.arrival), data)
+            pass_on(self.transport, listener_context.http.serve(self.arrival), data)
         else:
             self.drop()
 

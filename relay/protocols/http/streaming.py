@@ -30,7 +30,7 @@ from relay.protocols.http.server import ListenerHttpPeer
 from relay.protocols.listener_context import PendingConnection, pass_on
 from relay.protocols.peer import Peer
 from relay.protocols.stream import DialectStreamProtocol
-from relay.protocols.websocket import connection_of, located
+from relay.protocols.websocket import connection_of, resolve_client_address
 from relay.wire import kinds, upgrade
 from relay.wire.handshake import Goodbye, write
 
@@ -153,7 +153,7 @@ def streaming_response(request: Request, adapter: HttpStreamProtocol, data: byte
     ``data`` is the adapter's first input. May raise ``HttpError``.
     """
     arrival = arrival_of(request)
-    denial = located(arrival, request.headers)
+    denial = resolve_client_address(arrival, request.headers)
     if denial is not None:
         raise HttpError(*denial)
 
@@ -182,7 +182,7 @@ def upgraded(request: Request, adapter: DialectProtocol) -> Response:
         required_headers = [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", b"13")]
         raise HttpError(HTTPStatus.UPGRADE_REQUIRED, "this path accepts WebSocket connections only", required_headers)
     arrival = arrival_of(request)
-    denial = located(arrival, request.headers)
+    denial = resolve_client_address(arrival, request.headers)
     if denial is not None:
         raise HttpError(*denial)
 

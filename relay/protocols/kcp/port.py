@@ -154,9 +154,9 @@ class KcpPort(ConnectionPort[KcpTransport]):
         conv, cmd, sn, _ = first
         authenticated = self._cipher.authenticated
         if authenticated:
-            mover = self._convs.get(conv)
-            if mover is not None and mover is not known:
-                return self._move(mover, first, address, known)
+            migrating = self._convs.get(conv)
+            if migrating is not None and migrating is not known:
+                return self._move(migrating, first, address, known)
         if cmd != segment.PUSH or sn != 0 or len(plain) == segment.HEADER_BYTES:
             return None
         if known is not None:
@@ -166,21 +166,21 @@ class KcpPort(ConnectionPort[KcpTransport]):
         return self._begin(conv, plain[segment.HEADER_BYTES], address, now)
 
     def _move(
-        self, mover: KcpTransport, first: tuple[int, int, int, int], address: Address, known: KcpTransport | None
+        self, migrating: KcpTransport, first: tuple[int, int, int, int], address: Address, known: KcpTransport | None
     ) -> KcpTransport | None:
-        """Move the session ``mover`` to a new address, unless the segment from that address could be a replay."""
-        if known is not None or not mover.session.kcp.fresh(*first[1:]):
+        """Move the session ``migrating`` to a new address, unless the segment from that address could be a replay."""
+        if known is not None or not migrating.session.kcp.fresh(*first[1:]):
             return None
-        self.sessions.pop(mover.peer_address, None)
-        mover.peer_address = address
-        self.sessions[address] = mover
+        self.sessions.pop(migrating.peer_address, None)
+        migrating.peer_address = address
+        self.sessions[address] = migrating
         self.moved += 1
-        if not mover.unproven:
-            mover.unproven = True
-            mover.budget = 0
+        if not migrating.unproven:
+            migrating.unproven = True
+            migrating.budget = 0
             self._unproven += 1
-        mover.session.kcp.proven = False
-        return mover
+        migrating.session.kcp.proven = False
+        return migrating
 
     def _begin(self, conv: int, first: int, peer_address: Address, now: int) -> KcpTransport | None:
         if self.closing or self._unproven >= self._settings.unproven_max or conv in self._convs:

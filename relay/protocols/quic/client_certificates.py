@@ -40,22 +40,22 @@ def client_certificate(connection: BoundedConnection) -> crypto.X509 | None:
     configuration = connection.configuration
     if not configuration.verify_mode:
         return None
-    shown, chain = connection.shown
-    if shown is None:
+    leaf, chain = connection.shown
+    if leaf is None:
         if configuration.verify_mode == ssl.CERT_REQUIRED:
             raise CertificateRejected(CERTIFICATE_REQUIRED, "a client certificate is required")
         return None
     store = crypto.X509Store()
     for authority in x509.load_pem_x509_certificates(configuration.cadata or b""):
         store.add_cert(crypto.X509.from_cryptography(authority))
-    certificate = crypto.X509.from_cryptography(shown)
-    between = [crypto.X509.from_cryptography(each) for each in chain]
+    certificate = crypto.X509.from_cryptography(leaf)
+    intermediates = [crypto.X509.from_cryptography(each) for each in chain]
     try:
-        crypto.X509StoreContext(store, certificate, between).verify_certificate()
+        crypto.X509StoreContext(store, certificate, intermediates).verify_certificate()
     except crypto.X509StoreContextError as error:
         raise CertificateRejected(BAD_CERTIFICATE, str(error)) from None
     try:
-        usage = shown.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+        usage = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except x509.ExtensionNotFound:
         return certificate
     except ValueError as error:

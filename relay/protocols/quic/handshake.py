@@ -88,14 +88,14 @@ class QuicAcceptor:
         if self._port.opening >= self._settings.opening_max:
             return None
         # Check the token even without load, because a client that was sent a Retry needs its original ID.
-        original = self._proved(header, address, now)
-        if original is None and self._must_prove(now):
+        original = self._validate_retry_token(header, address, now)
+        if original is None and self._requires_retry(now):
             # An expired token, or one from another server, is treated as absent (RFC 9000 section 8.1.3).
             self._reject(header, address, now)
             return None
         return self._accept(header, original, datagram, address, now)
 
-    def _must_prove(self, now: float) -> bool:
+    def _requires_retry(self, now: float) -> bool:
         settings = self._settings
         if settings.retry != "load":
             return settings.retry == "always"
@@ -104,7 +104,7 @@ class QuicAcceptor:
             self._wasted, self._wasted_since = 0, now
         return self._port.opening + self._wasted >= settings.retry_from
 
-    def _proved(self, header: QuicHeader, address: Address, now: float) -> bytes | None:
+    def _validate_retry_token(self, header: QuicHeader, address: Address, now: float) -> bytes | None:
         """Return the original connection ID from a Retry token, or None if the token is missing or invalid."""
         if not header.token:
             return None
@@ -146,7 +146,7 @@ class QuicAcceptor:
             retry_source_connection_id=header.destination_cid if original else None,
             session_ticket_fetcher=port.tickets.pop if resumable else None,
             session_ticket_handler=port.tickets.add if resumable else None,
-            named=port.named,
+            named=port.with_worker_number,
         )
         address = address_of(peer_address)
         transport = QuicTransport(port, connection, address)
@@ -160,8 +160,8 @@ class QuicAcceptor:
             protocol.arrival.secure = True
         port.transports.add(transport)
         port.opening += 1
-        port.name(transport, header.destination_cid, True)
-        port.name(transport, connection.host_cid, True)
+        port.set_connection_id(transport, header.destination_cid, True)
+        port.set_connection_id(transport, connection.host_cid, True)
         transport.protocol = protocol
         protocol.makeConnection(transport)  # type: ignore[arg-type]  # implements enough of ITransport
         return transport

@@ -92,7 +92,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
                 if (
                     not datagram[0] & LONG_HEADER
                     and len(datagram) > 1
-                    and self.passed_on(datagram[1], datagram, address)
+                    and self.forward_to_worker(datagram[1], datagram, address)
                 ):
                     continue
                 transport = None if self.closing else self._openings.begin(datagram, address, now)
@@ -137,7 +137,7 @@ class QuicPort(ConnectionPort[QuicTransport]):
 
     # --- for transports ---------------------------------------------------------------------------------------------
 
-    def name(self, transport: QuicTransport, connection_id: bytes, active: bool) -> None:
+    def set_connection_id(self, transport: QuicTransport, connection_id: bytes, active: bool) -> None:
         """Register a connection ID for ``transport``, or retire it if ``active`` is false."""
         if transport not in self.transports:
             return

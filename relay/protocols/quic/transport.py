@@ -129,7 +129,7 @@ class QuicTransport(DatagramTransport):
 
     def named(self, connection_id: bytes, active: bool) -> None:
         """Register a connection ID that the client may use, or retire it if ``active`` is false."""
-        self._port.name(self, connection_id, active)
+        self._port.set_connection_id(self, connection_id, active)
 
     # --- the port ---------------------------------------------------------------------------------------------------
 

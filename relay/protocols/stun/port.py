@@ -94,7 +94,9 @@ class StunPort(DatagramPort):
             for each in self.factory.listener_context.demuxes.ports("stun")
             if isinstance(each, StunPort)
         }
-        reply = answer_at(datagram, address[:2], _corners(self.local_address, ports) if len(ports) >= 4 else None)
+        reply = answer_at(
+            datagram, address[:2], _alternate_addresses(self.local_address, ports) if len(ports) >= 4 else None
+        )
         if reply is None:
             self.ignored += 1
         else:
@@ -121,7 +123,7 @@ class StunPort(DatagramPort):
         """Do nothing, because the port has no timers."""
 
 
-def _corners(own: HostPort, ports: dict[HostPort, StunPort]) -> AlternateAddresses | None:
+def _alternate_addresses(own: HostPort, ports: dict[HostPort, StunPort]) -> AlternateAddresses | None:
     """Return the RFC 5780 alternate address for ``own``.
 
     This needs four STUN sockets, one for each combination of two IP addresses and two port numbers. Return None if any

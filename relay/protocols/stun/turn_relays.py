@@ -124,8 +124,8 @@ class RelayPortPool:
                     pass  # no more datagrams
         try:
             for allocation, batch in batches.items():
-                six = batch and len(batch[0][1]) > 2
-                allocation.from_peers([(data, address[:2]) for data, address in batch] if six else batch)
+                is_ipv6 = batch and len(batch[0][1]) > 2
+                allocation.from_peers([(data, address[:2]) for data, address in batch] if is_ipv6 else batch)
         except Exception:  # noqa: BLE001 - otherwise the reactor would stop reading all ports
             log.failure("unexpected error while relaying datagrams")
 

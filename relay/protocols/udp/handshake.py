@@ -106,7 +106,10 @@ class UdpAcceptor:
         listener_context.arrive(host)
         overhead = packets.HEAD_BYTES + (OVERHEAD_BYTES if hello.secure else 0)
         link = UdpLink(self._settings.mtu_bytes - overhead, self._settings.window_max)
-        connection, opening = port.named(self._random_bytes(packets.CONNECTION_BYTES)), (peer_address, hello.nonce)
+        connection, opening = (
+            port.with_worker_number(self._random_bytes(packets.CONNECTION_BYTES)),
+            (peer_address, hello.nonce),
+        )
         transport = UdpTransport(port, connection, link, address, peer_address, opening)
         transport.accepted = packets.encode_accept(packets.Accept(hello.nonce, connection, answer))
         port.connections[connection] = self._known[opening] = transport

@@ -69,7 +69,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
                 transport = connections.get(datagram[1 : packets.HEAD_BYTES])
                 if transport is not None:
                     self._packet(transport, datagram, address, now)
-                elif len(datagram) < packets.HEAD_BYTES or not self.passed_on(datagram[1], datagram, address):
+                elif len(datagram) < packets.HEAD_BYTES or not self.forward_to_worker(datagram[1], datagram, address):
                     self.ignored += 1
                     self.send_unknown_connection(datagram, address)
             elif is_stun(datagram):

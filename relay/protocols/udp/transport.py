@@ -196,9 +196,9 @@ class UdpTransport(DatagramTransport):
                 link.send(data[start:at])
             except FrameTooLarge as too_large:
                 self._port.dropped += not is_loose_frame(data[start:at])  # ``loosely`` counts unreliable frames.
-                instead = replacement_for(data[start:at], too_large)
-                if instead:
-                    link.send(instead)
+                replacement = replacement_for(data[start:at], too_large)
+                if replacement:
+                    link.send(replacement)
         self._port.mark(self)
         limit = self.bufferSize
         if not self._full and (link.waiting_bytes > limit if limit else len(link.in_flight) >= link.window):

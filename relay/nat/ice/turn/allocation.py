@@ -72,15 +72,16 @@ class RelayState:
 class ChannelBinding:
     """Binds a channel number to a peer.
 
-    ``leaves`` is True if the data goes out over the network, and False if the peer is another allocation on this node.
+    ``is_external`` is True if the data goes out over the network, and False if the peer is another allocation on this
+    node.
     """
 
-    __slots__ = ("leaves", "number", "peer", "until")
+    __slots__ = ("is_external", "number", "peer", "until")
 
-    def __init__(self, number: int, peer: HostPort, leaves: bool, until: float) -> None:
+    def __init__(self, number: int, peer: HostPort, is_external: bool, until: float) -> None:
         self.number = number
         self.peer = peer
-        self.leaves = leaves
+        self.is_external = is_external
         self.until = until
 
 
@@ -96,20 +97,8 @@ class Allocation:
     """
 
     __slots__ = (
-        "account",
-        "allocate_reply",
-        "by_peer",
-        "channels",
-        "client",
-        "due",
-        "ends",
-        "permissions",
-        "relay",
-        "relayed",
-        "traffic",
-        "until",
-        "username",
-        "wire",
+        "account", "allocate_reply", "by_peer", "channels", "client", "due", "ends", "permissions", "relay", "relayed",
+        "traffic", "until", "username", "wire",
     )  # fmt: skip
 
     def __init__(
@@ -150,16 +139,17 @@ class Allocation:
                 continue
             if channel is not last:
                 if last is not None:
-                    self.to_peer(run, last.peer, last.leaves)
+                    self.to_peer(run, last.peer, last.is_external)
                 run, last = [], channel
             run.append(datagram[4 : size + 4])
         if last is not None:
-            self.to_peer(run, last.peer, last.leaves)
+            self.to_peer(run, last.peer, last.is_external)
 
-    def to_peer(self, run: list[bytes], peer: HostPort, leaves: bool) -> None:
+    def to_peer(self, run: list[bytes], peer: HostPort, is_external: bool) -> None:
         """Relay datagrams to a permitted peer, subject to the quotas.
 
-        ``leaves`` is False if the peer is another allocation on this node, to which the datagrams are passed directly.
+        ``is_external`` is False if the peer is another allocation on this node, to which the datagrams are passed
+        directly.
         """
         account, traffic = self.account, self.traffic
         size = sum(map(len, run))
@@ -169,10 +159,10 @@ class Allocation:
         else:
             run = [data for data in run if account.charge(len(data) + HEAD_BYTES)]
             size = sum(map(len, run))
-        if leaves:
+        if is_external:
             self.relay.send(run, peer)
-        elif (inside := traffic.by_relayed.get(peer)) is not None:
-            inside.from_peers([(data, self.relayed) for data in run])
+        elif (local_allocation := traffic.by_relayed.get(peer)) is not None:
+            local_allocation.from_peers([(data, self.relayed) for data in run])
         else:
             traffic.dropped += len(run)
             return

@@ -56,6 +56,6 @@ class PeerPolicy:
             return "allocations" if address in self._relaying else "refused"
         return "all"
 
-    def leaves(self, verdict: Verdict, port: int) -> bool:
+    def may_send_externally(self, verdict: Verdict, port: int) -> bool:
         """Return whether a datagram may be sent over the network to ``port``, given the ``verdict`` for its host."""
         return port > 0 and (verdict == "all" or (verdict == "own" and port not in self._own_ports()))

@@ -248,8 +248,8 @@ class TurnServer:
         Each port counts against the quotas.
         """
         config = self._config
-        six = FAMILIES.get(requested.get(stun.REQUESTED_ADDRESS_FAMILY, 1))
-        host = next((each for each in config.addresses if (":" in each) is six), None)
+        is_ipv6 = FAMILIES.get(requested.get(stun.REQUESTED_ADDRESS_FAMILY, 1))
+        host = next((each for each in config.addresses if (":" in each) is is_ipv6), None)
         if host is None:
             raise _Refusal(440)
         count = 2 if requested.get(stun.EVEN_PORT, 0) & RESERVE else 1
@@ -265,7 +265,7 @@ class TurnServer:
             if len(acquired) < count:
                 self._on_quota(requested[stun.USERNAME])
             raise _Refusal(508 if len(acquired) == count else 486)
-        named = stun.written(host if six else config.public_address or host)
+        named = stun.written(host if is_ipv6 else config.public_address or host)
         return [(relay, (named, port), account) for (relay, port), account in zip(opened, acquired, strict=True)]
 
     def _refresh(self, allocation: Allocation, requested: Attributes) -> Attributes:
@@ -305,11 +305,11 @@ class TurnServer:
             raise _Refusal(400)
         if number not in allocation.channels and len(allocation.channels) >= self._config.peers_max:
             raise _Refusal(508)
-        inside = peer in self.traffic.by_relayed
-        if not inside and not self._peers.leaves(self._peers.verdict(peer[0]), peer[1]):
+        is_local = peer in self.traffic.by_relayed
+        if not is_local and not self._peers.may_send_externally(self._peers.verdict(peer[0]), peer[1]):
             raise _Refusal(403)
         self._permit(allocation, requested)
-        channel = ChannelBinding(number, peer, not inside, self._clock() + CHANNEL_S)
+        channel = ChannelBinding(number, peer, not is_local, self._clock() + CHANNEL_S)
         allocation.channels[number] = allocation.by_peer[peer] = channel
         return {}
 
@@ -319,5 +319,7 @@ class TurnServer:
         if not peers or permission is None or data is None or stun.unknown_in(request):
             self.traffic.dropped += 1
             return
-        leaves = peers[0] not in self.traffic.by_relayed and self._peers.leaves(permission[1], peers[0][1])
-        allocation.to_peer([data], peers[0], leaves)
+        is_external = peers[0] not in self.traffic.by_relayed and self._peers.may_send_externally(
+            permission[1], peers[0][1]
+        )
+        allocation.to_peer([data], peers[0], is_external)

@@ -167,11 +167,11 @@ class HAProxy(ExternalProxyDriver):
         }
         free = [slot for slot in self._kinds if slot not in self._slots.values() and not self._servers[slot]]
         for name in plan.pools.keys() - slots.keys():
-            fitting = [slot for slot in free if self._kinds[slot] == kind_of(plan.pools[name])]
-            if not fitting:
+            matching = [slot for slot in free if self._kinds[slot] == kind_of(plan.pools[name])]
+            if not matching:
                 return False
-            slots[name] = fitting[0]
-            free.remove(fitting[0])
+            slots[name] = matching[0]
+            free.remove(matching[0])
         self._slots = slots
         return True
 
@@ -235,8 +235,8 @@ class HAProxy(ExternalProxyDriver):
 
     async def _load(self, plan: DriverConfig, head: str) -> None:
         kinds = [kind_of(pool) for pool in plan.pools.values()]
-        usual = [kind_of(config.Pool(name="", policy=policy)) for policy in self.policies]
-        kinds += list(dict.fromkeys([*usual, *kinds])) * self._options.spare_pools
+        default_kinds = [kind_of(config.Pool(name="", policy=policy)) for policy in self.policies]
+        kinds += list(dict.fromkeys([*default_kinds, *kinds])) * self._options.spare_pools
         self._kinds = {f"pool{number}": kind for number, kind in enumerate(kinds)}
         self._slots = dict(zip(plan.pools, self._kinds, strict=False))
         self._servers = {slot: {} for slot in self._kinds}

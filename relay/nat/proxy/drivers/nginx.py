@@ -150,8 +150,8 @@ def rendered(plan: DriverConfig, options: config.Proxy) -> Iterator[str]:
         yield f"    proxy_connect_timeout {ceil(options.connect_s * 1000)}ms;"
         yield f"    proxy_next_upstream_tries {options.tries_max};"
         yield from (f"    {each}" for each in options.outside.directives)
-        fitting = set(patterns_of(host))
-        for rule in [*(each for each in plan.rules if each.host in fitting), Rule("", "", NODE)]:
+        matching = set(patterns_of(host))
+        for rule in [*(each for each in plan.rules if each.host in matching), Rule("", "", NODE)]:
             yield f'    location ~ "^{rule.pattern()}" {{'
             yield from (f"        {each}" for each in _location(rule, plan, upstreams))
             yield "    }"

@@ -26,7 +26,7 @@ from relay.admin.schema.base import PAGE_MAX, Operation, Reply
 from relay.admin.schema.base import Request as Asked
 from relay.config import Config, Listener
 from relay.dialects.cable.mapping import KIND, NAMES, TO_ALL, codec_of
-from relay.dialects.length_prefixed import whole
+from relay.dialects.length_prefixed import parse_integer
 from relay.dialects.registry import CABLE, GRPC
 from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
 from relay.http.site import Route
@@ -248,7 +248,7 @@ def _sent(methods: CableApi, request: Request, data: bytes) -> Awaitable[Reached
     def header(name: bytes) -> str:
         return (request.get(b"message-" + name) or b"").decode()
 
-    kind = whole(header(b"kind") or "0")
+    kind = parse_integer(header(b"kind") or "0")
     if kind is None:
         raise errors.BadBody("message-kind: a number expected")
     if request.path == "/sendToUser":

@@ -25,7 +25,7 @@ from relay.admin.schema.base import PAGE_MAX, Codec, Failed
 from relay.core.channels.history_requests import STALE
 from relay.dialects.centrifuge import codes
 from relay.dialects.centrifuge.channels import channel_of, name_of
-from relay.dialects.centrifuge.client_info import shown
+from relay.dialects.centrifuge.client_info import client_info_of
 from relay.dialects.payloads import is_json, text_or_raw
 from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
 from relay.http.site import Route
@@ -157,7 +157,9 @@ class CentrifugoMethods:
 
     async def _presence(self, wanted: ApiParams, caller: Caller) -> Json:
         found = await self._members(wanted, caller)
-        return {"presence": {each.session: shown(each.user, each.session, each.info) for each in found.members}}
+        return {
+            "presence": {each.session: client_info_of(each.user, each.session, each.info) for each in found.members}
+        }
 
     async def _presence_stats(self, wanted: ApiParams, caller: Caller) -> Json:
         found = await self._members(wanted, caller)
@@ -422,7 +424,7 @@ def _value(said: MessageShown | messages.Called) -> Any:
 def _shown(message: MessageShown) -> Json:
     output: Json = {"data": _value(message), "offset": message.offset}
     if message.session:
-        output["info"] = shown(message.user, message.session)
+        output["info"] = client_info_of(message.user, message.session)
     if message.tags:
         output["tags"] = message.tags
     return output

@@ -197,7 +197,7 @@ class Learners:
         raise errors.Unavailable(f"{function} has failed in the group {group}: {why or 'it has no leader'}")
 
     async def _call(self, node: str, function: str, params: Args) -> _Result:
-        reply = await self._pull(packages.called(self._options, node, PROVIDER, function, params, SEQ))
+        reply = await self._pull(packages.build_call(self._options, node, PROVIDER, function, params, SEQ))
         try:
             return parameters(reply.body, _Result)
         except errors.BadBody as error:

@@ -419,7 +419,7 @@ class Shelves(SynchronousTestCase):
         shelf, at = self.shelf(), CHUNK_BYTES + 7
         kept: StoredFile = self.successResultOf(self.begin(shelf, "ann", "a", len(CONTENT)))
         self.successResultOf(shelf.write(kept, lambda part: part.append(CONTENT[:at])))
-        self.assertEqual(self.successResultOf(shelf.note(kept)), at)
+        self.assertEqual(self.successResultOf(shelf.sync_upload(kept)), at)
         shelf = self.shelf()
         [kept] = shelf.files.values()
         self.assertEqual(self.successResultOf(shelf.write(kept, lambda part: part.offset)), at)

@@ -205,7 +205,7 @@ class EmbeddedTests(TestCase):
         for closed in (False, True):
             transport.protocol.dataReceived(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
             self.assertEqual(transport.disconnecting, closed)
-            listener.listener_context.pages.stop()
+            listener.listener_context.http.stop()
         transport.protocol.connectionLost(None)
         self.assertEqual((transport.value().count(b"200 OK"), listener.listener_context.open), (2, 0))
 

@@ -25,7 +25,7 @@ from relay.cluster.routing.remote_history import Told
 from relay.config import Config, Listener, Proxies
 from relay.config.auth import Auth, Jwt
 from relay.dialects.mqtt import codec
-from relay.dialects.mqtt.peek import outlives
+from relay.dialects.mqtt.peek import needs_persistent_session
 from relay.errors import Full, NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.node.workers import control_channel, supervisor
@@ -294,9 +294,9 @@ class MqttTests(SynchronousTestCase):
             (new % (b"\x02", b"\x00"), False), (new % (b"\x00", b"\x00"), True), (new % (b"\x02", expiry), True),
         ):  # fmt: skip
             packet = codec.packet(0x10, body)
-            self.assertEqual(outlives(packet), expected)
-            self.assertEqual({outlives(packet[:size]) for size in range(1, len(packet))}, {None})
-        self.assertFalse(outlives(codec.packet(0x10, b"nonsense")))
+            self.assertEqual(needs_persistent_session(packet), expected)
+            self.assertEqual({needs_persistent_session(packet[:size]) for size in range(1, len(packet))}, {None})
+        self.assertFalse(needs_persistent_session(codec.packet(0x10, b"nonsense")))
 
 
 class PageTests(SynchronousTestCase):

@@ -22,7 +22,7 @@ from relay.config import Http, Limits, Listener, Slow, Timing, Tls, WebSocket
 from relay.core.sessions.outbox import Flusher
 from relay.errors import ConfigError
 from relay.http.site import Route, Site
-from relay.protocols.listener import ListenerService, completed, endpoint_words
+from relay.protocols.listener import ListenerService, endpoint_with_defaults, endpoint_words
 from relay.test.support.fakes import FakeGate
 from relay.test.support.fixtures.http import saying
 from relay.test.support.fixtures.listener import binary_stream, echo, publication
@@ -91,7 +91,7 @@ class AddressTests(SynchronousTestCase):
             ("unix:/run/relay.sock:mode=600", "unix:/run/relay.sock:mode=600:backlog=4096:lockfile=0"),
             ("systemd:domain=INET:index=0", "systemd:domain=INET:index=0"),
         ):
-            self.assertEqual(completed(Listener(address=address)), expected)
+            self.assertEqual(endpoint_with_defaults(Listener(address=address)), expected)
 
     def test_backslash_escapes_are_parsed(self):
         """A quoted colon does not part, a quoted backslash does not quote."""

@@ -25,7 +25,7 @@ from relay.config.majula import Majula
 from relay.core.authorization import allows_everything, is_allowed
 from relay.core.sessions.internal_session import SEQ
 from relay.dialects.majula import names, packages
-from relay.dialects.majula.builtin_functions import ALL_FUNCTIONS, OWN, listed
+from relay.dialects.majula.builtin_functions import ALL_FUNCTIONS, OWN, list_functions
 from relay.dialects.majula.client import Done
 from relay.dialects.majula.packages import Args, texts
 from relay.dialects.payloads import is_json
@@ -103,7 +103,7 @@ class MajulaOperations:
 
     async def send(self, caller: Caller, node: str, client: str, text: str) -> None:
         """Send a private message. It is not an error if the client is offline."""
-        push = packages.sent(self.config.node, node, client, text, SEQ)
+        push = packages.build_push(self.config.node, node, client, text, SEQ)
         wanted = messages.Push(name=push.name, user=push.get(kinds.USER), body=text)
         try:
             await self._dispatcher.execute(messages.PUSH, wanted, caller)
@@ -116,7 +116,7 @@ class MajulaOperations:
         own = (node, provider) == (config.node, names.INIT)
         if own and function == ALL_FUNCTIONS:
             return await self.built_in(caller, function, args)
-        pull = packages.called(config, node, provider, function, args, SEQ)
+        pull = packages.build_call(config, node, provider, function, args, SEQ)
         wanted = messages.Call(
             name=pull.name, user=pull.get(kinds.USER, ""), deadline_ms=pull.get(kinds.DEADLINE_MS), body=args
         )
@@ -140,7 +140,7 @@ class MajulaOperations:
         params = msgspec.json.encode(args)
         if function == ALL_FUNCTIONS:
             provider = str(args.get("rpc_provider", names.INIT))
-            return msgspec.json.decode(listed(params, await self._services(caller, provider)))
+            return msgspec.json.decode(list_functions(params, await self._services(caller, provider)))
         return msgspec.json.decode(OWN[function](params, self.config.node, self))
 
     def wall(self) -> float:

@@ -52,8 +52,8 @@ class MajulaWeb:
         def forwarder(connection: HttpConnection, head: ParsedHead) -> RequestProcessor | None:
             return None if service.maps is None else service.maps.forwarder(context, connection, head)
 
-        if isinstance(context.pages, HttpServer):
-            context.pages.divert(forwarder)
+        if isinstance(context.http, HttpServer):
+            context.http.divert(forwarder)
 
     def _elections(self) -> RaftElections:
         from relay.node.cluster.service import ClusterNodeService
