@@ -17,7 +17,7 @@ from relay.config import Config
 from relay.config.loader.load import load, remote_config_source
 from relay.errors import ConfigError
 from relay.node.checks.config import check
-from relay.node.checks.preflight import folders, moved, ports
+from relay.node.checks.preflight import ports, unwritable_directories, with_port_overrides
 from relay.node.process.banner import banner
 from relay.node.process.garbage_collection import GC_THRESHOLDS
 from relay.node.process.main import Node, log
@@ -80,7 +80,7 @@ class Options(usage.Options):
             raise usage.UsageError(str(error)) from None
 
     def _load(self) -> None:
-        self.loaded = moved(load(self["config"] or None, os.environ), self.ports)
+        self.loaded = with_port_overrides(load(self["config"] or None, os.environ), self.ports)
         check(self.loaded)
 
     def _try_out(self, twistd: Any) -> None:
@@ -91,7 +91,7 @@ class Options(usage.Options):
         if twistd.get("nodaemon") and not any(each.startswith("--pi") for each in sys.argv):
             # A foreground process needs no PID file, and in a container a stale one would block the next start.
             twistd["pidfile"] = ""
-        for obstacle in (*(sentence for sentence, _ in folders(self.loaded)), *ports(self.loaded)):
+        for obstacle in (*(sentence for sentence, _ in unwritable_directories(self.loaded)), *ports(self.loaded)):
             raise ConfigError(obstacle)
 
 

@@ -89,12 +89,12 @@ class TemporaryKey:
 
     Attributes:
         end: The timer that expires the key.
-        once: Whether the key is a ticket, valid for a single request.
+        single_use: Whether the key is a ticket, valid for a single request.
     """
 
     caller: Caller
     end: TimerCall
-    once: bool
+    single_use: bool
 
 
 def no_tokens(token: str) -> Identity:
@@ -138,16 +138,16 @@ class ApiKeyAuthenticator:
             caller_for(f"certificate {each.name}", each, b"certificate " + each.name.encode())
             for each in config.certificates
         ]
-        self._known = {each.source: each for each in (*keys, *certificates)}
+        self._callers_by_source = {each.source: each for each in (*keys, *certificates)}
         local_role = config.this_machine
         if local_role == "auto":
             local_role = "publish" if self._unconfigured else "nobody"
         self._local_role: Role | None = None if local_role == "nobody" else local_role
         if self._local_role is not None:
-            self._known[THIS_MACHINE] = Caller(
-                who="a program", realm="default", permissions=PERMISSIONS[self._local_role], source=THIS_MACHINE
+            self._callers_by_source[THIS_MACHINE] = Caller(
+                name="a program", realm="default", permissions=PERMISSIONS[self._local_role], source=THIS_MACHINE
             )
-        self._sources = {source_of(each) for each in self._known.values()}
+        self._sources = {source_of(each) for each in self._callers_by_source.values()}
 
     def issue(self, caller: Caller, lifetime_s: float | None = None, once: bool = False) -> str:
         """Issue a temporary key for ``caller`` that is valid on this node only.
@@ -177,9 +177,9 @@ class ApiKeyAuthenticator:
         """
         if len(self._issued) < self._config.logins_max:
             return
-        same = [name for name, each in self._issued.items() if each.once == once]
+        same = [name for name, each in self._issued.items() if each.single_use == once]
         while len(same) >= self._config.logins_max:
-            oldest = next((name for name in same if self._issued[name].caller.who == caller.who), same[0])
+            oldest = next((name for name in same if self._issued[name].caller.name == caller.name), same[0])
             same.remove(oldest)
             self._issued.pop(oldest).end.cancel()
 
@@ -198,15 +198,15 @@ class ApiKeyAuthenticator:
     ) -> Caller | Awaitable[Caller] | None:
         """Identify the holder of a temporary key, with the current permissions of the original credential."""
         issued = self._issued.get(name)
-        if issued is None or (only_once and not issued.once):
+        if issued is None or (only_once and not issued.single_use):
             return None
-        if issued.once:
+        if issued.single_use:
             issued.end.cancel()
             del self._issued[name]
         before = issued.caller
         if before.token:
-            return self._with_token(before.token, address, client, before.expires_at)
-        known = self._known.get(before.source) if before.source else before
+            return self._identify_by_token(before.token, address, client, before.expires_at)
+        known = self._callers_by_source.get(before.source) if before.source else before
         return None if known is None else attrs.evolve(known, address=address, expires_at=before.expires_at)
 
     def review(self, identity: Identity) -> Identity:
@@ -265,7 +265,10 @@ class ApiKeyAuthenticator:
         if caller.token:
             found = self._identify(caller.token)
             identity = found if isinstance(found, Identity) else await found
-            if _permissions_of(identity) != caller.permissions or identity.permissions.permit != caller.may.permit:
+            if (
+                _permissions_of(identity) != caller.permissions
+                or identity.permissions.permit != caller.name_permissions.permit
+            ):
                 raise Unauthenticated("the token's role or permissions have changed (auth.jwt)")
         elif caller.source and source_of(caller) not in self._sources:
             raise Unauthenticated(KEY_ENDED)
@@ -296,13 +299,13 @@ class ApiKeyAuthenticator:
             return key.decode("ascii", "replace")
         if scheme or TICKET in request.query:
             found = self.caller(request, client=True)
-            return _as_subscriber(found) if isinstance(found, Caller) else self._as_subscriber_later(found)
-        known = self._with_certificate(request) if request.client.certificate else None
+            return _as_subscriber(found) if isinstance(found, Caller) else self._await_subscriber(found)
+        known = self._identify_by_certificate(request) if request.client.certificate else None
         if known is None and request.caller.local:
-            known = self._known.get(THIS_MACHINE)
+            known = self._callers_by_source.get(THIS_MACHINE)
         return _as_subscriber(known) if known is not None and "read" in known.permissions else ""
 
-    async def _as_subscriber_later(self, found: Awaitable[Caller]) -> Identity | str:
+    async def _await_subscriber(self, found: Awaitable[Caller]) -> Identity | str:
         return _as_subscriber(await found)
 
     def caller(self, request: Request, client: bool = False) -> Caller | Awaitable[Caller]:
@@ -315,22 +318,22 @@ class ApiKeyAuthenticator:
             HttpError: If authentication fails. For an invalid key, the error is delayed.
         """
         before = request.known.who
-        if before is not None and before[0] is self._known:
+        if before is not None and before[0] is self._callers_by_source:
             assert isinstance(before[1], Caller)
             return before[1]
         authorization = request.get(b"authorization")
         if authorization is None:
-            return self._without_key(request, client)
+            return self._identify_without_key(request, client)
         scheme, key = _split_authorization(authorization)
         name = _hash_of_bytes(key)
-        known = self._known.get(name)
+        known = self._callers_by_source.get(name)
         if known is not None and scheme == b"bearer":
             return self._remember(request, known)
         address = request.caller.address
         if scheme != b"bearer":
             return self._refuse(address)
         if key.count(b".") == TOKEN_DOTS:
-            return self._with_token(key.decode("ascii", "replace"), address, client)
+            return self._identify_by_token(key.decode("ascii", "replace"), address, client)
         return self._temporary_caller(name, address, client) or self._refuse(address)
 
     def backend_caller(self, request: Request) -> Caller | Awaitable[Caller]:
@@ -346,10 +349,10 @@ class ApiKeyAuthenticator:
                 key = dict(parse_qsl(request.query)).get("api_key", "").encode()
         if not key:
             return self.caller(request)
-        known, address = self._known.get(_hash_of_bytes(key)), request.caller.address
+        known, address = self._callers_by_source.get(_hash_of_bytes(key)), request.caller.address
         return self._refuse(address) if known is None else attrs.evolve(known, address=address)
 
-    async def _with_token(self, token: str, address: str, client: bool, until: float | None = None) -> Caller:
+    async def _identify_by_token(self, token: str, address: str, client: bool, until: float | None = None) -> Caller:
         """Identify a caller by a client token that carries an API role.
 
         If ``until`` is given, the caller's access expires at that time instead of at the token's expiry time.
@@ -366,28 +369,29 @@ class ApiKeyAuthenticator:
             raise HttpError(HTTPStatus.FORBIDDEN, reason)
         who = f"{identity.user} (token {identity.token_id or 'without jti'})"
         return Caller(
-            who=who, address=address, realm=identity.realm, permissions=permissions, may=identity.permissions,
+            name=who, address=address, realm=identity.realm, permissions=permissions,
+            name_permissions=identity.permissions,
             token=token, expires_at=identity.expires_at if until is None else until,
         )  # fmt: skip
 
-    def _with_certificate(self, request: Request) -> Caller | None:
+    def _identify_by_certificate(self, request: Request) -> Caller | None:
         """Identify a caller by its client certificate.
 
         Browsers also send the certificate with requests made by other sites, so cross-origin requests are rejected.
         """
-        known = self._known.get(b"certificate " + request.client.certificate.encode())
+        known = self._callers_by_source.get(b"certificate " + request.client.certificate.encode())
         origin, host = (request.all(each).decode("latin-1") for each in (b"origin", b"host"))
         if known is None or (not same_host(origin, host) if origin else is_cross_origin(request)):
             return None
         return attrs.evolve(known, address=request.caller.address)
 
-    def _without_key(self, request: Request, client: bool) -> Caller | Awaitable[Caller]:
+    def _identify_without_key(self, request: Request, client: bool) -> Caller | Awaitable[Caller]:
         caller = request.caller
         ticket = _TICKET.search(request.query) if TICKET in request.query else None
         if ticket is not None:
             known = self._temporary_caller(hash_of(ticket[1]).encode(), caller.address, client, only_once=True)
             return known or self._refuse(caller.address, TICKET_INVALID)
-        certified = self._with_certificate(request) if request.client.certificate else None
+        certified = self._identify_by_certificate(request) if request.client.certificate else None
         if certified is not None:
             return certified
         if self._local_role is None or not caller.local:
@@ -395,7 +399,7 @@ class ApiKeyAuthenticator:
             if caller.local:
                 reason += ". To allow local programs without a key, set api.this_machine"
             raise HttpError(HTTPStatus.UNAUTHORIZED, reason, CHALLENGE)
-        return self._remember(request, self._known[THIS_MACHINE])
+        return self._remember(request, self._callers_by_source[THIS_MACHINE])
 
     def _remember(self, request: Request, known: Caller) -> Caller:
         """Cache the caller on the connection, for later requests that have the same headers.
@@ -403,7 +407,7 @@ class ApiKeyAuthenticator:
         The cached value is discarded when the configured keys change.
         """
         found = attrs.evolve(known, address=request.caller.address)
-        request.known.who = self._known, found
+        request.known.who = self._callers_by_source, found
         return found
 
     async def _refuse(self, address: str, reason: str = UNKNOWN) -> Caller:
@@ -423,7 +427,7 @@ class ApiKeyAuthenticator:
         raise HttpError(HTTPStatus.UNAUTHORIZED, reason, CHALLENGE)
 
 
-def traced(caller: Caller, request: Request) -> Caller:
+def with_trace_context(caller: Caller, request: Request) -> Caller:
     """Return ``caller`` with the W3C trace context of ``request``, if it has one."""
     if request.get(b"traceparent") is None:
         return caller
@@ -436,9 +440,9 @@ def _as_subscriber(caller: Caller) -> Identity | str:
     if caller.token:
         return caller.token  # The core verifies it again, because it may have been revoked since.
     if "read" not in caller.permissions:
-        reason = f"{caller.who} may not read: /events needs a key with the role read, operate or admin"
+        reason = f"{caller.name} may not read: /events needs a key with the role read, operate or admin"
         raise HttpError(HTTPStatus.FORBIDDEN, reason)
-    return session_identity(caller, "", caller.may.permit)
+    return session_identity(caller, "", caller.name_permissions.permit)
 
 
 def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
@@ -457,7 +461,7 @@ def source_of(caller: Caller) -> str:
 
     The identifier changes whenever the caller's realm or permissions change.
     """
-    return source_name(SOURCE, caller.source, caller.realm, sorted(caller.permissions), caller.may.permit)
+    return source_name(SOURCE, caller.source, caller.realm, sorted(caller.permissions), caller.name_permissions.permit)
 
 
 def _permissions_of(identity: Identity) -> frozenset[Permission]:
@@ -472,7 +476,9 @@ def _permissions_of(identity: Identity) -> frozenset[Permission]:
 def caller_for(who: str, config: ApiKey | ApiCertificate, source: bytes) -> Caller:
     """Build the caller for an API key or certificate in the configuration."""
     may = Permissions(_permit(config.names))
-    return Caller(who=who, realm=config.realm, permissions=PERMISSIONS[config.role], may=may, source=source)
+    return Caller(
+        name=who, realm=config.realm, permissions=PERMISSIONS[config.role], name_permissions=may, source=source
+    )
 
 
 def _split_authorization(authorization: bytes) -> tuple[bytes, bytes]:

@@ -43,30 +43,30 @@ class Caller:
     """The authenticated caller of an admin operation.
 
     Attributes:
-        who: The caller's name, for the log.
+        name: The caller's name, for the log.
         address: The caller's network address, for the log.
         realm: The realm in which the caller acts, or "" for all realms.
         permissions: The kinds of operation that the caller may run: read, publish, operate or admin.
-        may: The channels, procedures and queues that the caller may use.
+        name_permissions: The channels, procedures and queues that the caller may use.
         source: Identifies the configuration entry that authenticated an HTTP caller.
         token: The client token with which the caller authenticated, if any.
         expires_at: The Unix time at which the caller's token or login expires, or None for never.
         trace: The request's trace context, as message fields.
-        relayed: Whether another node forwarded the request as part of a fan-out.
-        only: The names of the rows to return, if another node needs only certain rows of a list.
+        forwarded: Whether another node forwarded the request as part of a fan-out.
+        only_rows: The names of the rows to return, if another node needs only certain rows of a list.
     """
 
-    who: str
+    name: str
     address: str = ""
     realm: str = ""
     permissions: frozenset[Permission] = EVERYTHING
-    may: Permissions = EVERY_NAME
+    name_permissions: Permissions = EVERY_NAME
     source: bytes = b""
     token: str = attrs.field(default="", repr=False)
     expires_at: float | None = None
     trace: Fields | None = None
-    relayed: bool = False
-    only: tuple[str, ...] = ()
+    forwarded: bool = False
+    only_rows: tuple[str, ...] = ()
 
     @property
     def node_wide(self) -> bool:
@@ -85,7 +85,7 @@ class Caller:
 class RemoteDispatcher(Protocol):
     """Runs operations that involve other nodes or workers."""
 
-    def alone(self, operation: Operation[Any, Any], request: Request) -> bool:
+    def is_local(self, operation: Operation[Any, Any], request: Request) -> bool:
         """Return True if this process can handle the request on its own."""
 
     def execute(
@@ -152,7 +152,7 @@ class AdminDispatcher:
             if operation.follows:
                 raise errors.Unsupported(f"{operation.name} is a stream; request it over HTTP or from a client")
             handler = self._handlers[operation.name]
-            if caller.relayed or self._remote is None or self._remote.alone(operation, request):
+            if caller.forwarded or self._remote is None or self._remote.is_local(operation, request):
                 found = handler(request, caller)
             else:
                 found = self._remote.execute(operation, request, caller, handler)
@@ -164,7 +164,7 @@ class AdminDispatcher:
         self._audit(operation, request, caller, "done")
         return reply
 
-    async def ask(self, name: str, request: Mapping[str, Any], realm: str = "") -> Reply:
+    async def execute_by_name(self, name: str, request: Mapping[str, Any], realm: str = "") -> Reply:
         """Run an operation by name, on behalf of code in the node.
 
         Raises ``NotFound`` for an unknown name and ``BadBody`` for an invalid request, in addition to the errors of
@@ -177,7 +177,7 @@ class AdminDispatcher:
             parsed = msgspec.convert(request, operation.request)
         except msgspec.ValidationError as error:
             raise errors.BadBody(f"{name}: {error}") from None
-        reply: Reply = await self.execute(operation, parsed, Caller(who="the node", realm=realm))
+        reply: Reply = await self.execute(operation, parsed, Caller(name="the node", realm=realm))
         return reply
 
     def _audit(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:
@@ -193,15 +193,15 @@ class AdminDispatcher:
         others = 0
         if operation.permission == "publish":
             # There can be thousands of these per second, so the log is rate-limited.
-            due = self._throttle.due(f"{caller.who} {operation.name} {outcome}")
+            due = self._throttle.due(f"{caller.name} {operation.name} {outcome}")
             if due is None:
                 return
             others = due
         log.info(
             "{who} from {address}{way}: {operation} {request}: {outcome}{more}",
-            who=caller.who, address=caller.address or "this machine", operation=operation.name,
-            way=", via another node" if caller.relayed else "",
-            request=msgspec.json.encode(request.shown()).decode()[:REQUEST_CHARS_MAX], outcome=outcome,
+            who=caller.name, address=caller.address or "this machine", operation=operation.name,
+            way=", via another node" if caller.forwarded else "",
+            request=msgspec.json.encode(request.redacted()).decode()[:REQUEST_CHARS_MAX], outcome=outcome,
             more=f" ({others} more like it)" if others else "",
         )  # fmt: skip
 
@@ -210,7 +210,7 @@ def _check(operation: Operation[Any, Any], request: Request, caller: Caller) -> 
     """Raise ``Denied`` unless the caller has the permissions that the operation and the request require."""
     if operation.permission not in caller.permissions:
         raise errors.Denied(f"{operation.name} needs {_permission_hint(operation.permission)}")
-    more = request.needs()
+    more = request.extra_permission()
     if more is not None and more not in caller.permissions:
         raise errors.Denied(f"{operation.name} with this request needs {_permission_hint(more)}")
 

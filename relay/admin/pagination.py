@@ -26,7 +26,7 @@ The rank is the number by which a list is sorted, such as a subscriber count. Ne
 """
 
 
-def chosen(pattern: str, search: str) -> Callable[[str], bool]:
+def name_filter(pattern: str, search: str) -> Callable[[str], bool]:
     """Return a predicate for names that match ``pattern`` and contain ``search``.
 
     The search ignores case. An empty ``pattern`` or ``search`` matches every name.
@@ -39,7 +39,7 @@ def chosen(pattern: str, search: str) -> Callable[[str], bool]:
     return fits
 
 
-def named(
+def keys_to_scan(
     known: Collection[Any], pattern: str, only: Sequence[str] = (), key_of: Callable[[str], Any] = str
 ) -> Iterable[Any]:
     """Return the keys of ``known`` that have to be scanned.

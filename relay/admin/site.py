@@ -73,7 +73,7 @@ def static(name: str, websocket: str) -> bytes:
     return content.replace(WEBSOCKET, b"const WEBSOCKET = %b;" % msgspec.json.encode(f".{websocket}"))
 
 
-def answer(make: Callable[[], tuple[int, object]]) -> Handler:
+def json_handler(make: Callable[[], tuple[int, object]]) -> Handler:
     """Return a handler for an uncached JSON response. ``make`` returns its status and value."""
 
     async def serve(request: Request) -> Response:
@@ -93,7 +93,7 @@ def readiness_handler(ready: Callable[[Collection[str]], tuple[int, object]]) ->
         exclude = {kind for each in parse_qs(request.query).get("exclude", ()) for kind in each.split(",")}
         if unknown := sorted(exclude.difference(PROBLEM_KINDS)):
             raise HttpError(400, f"exclude: {unknown[0]!r} is not a kind of problem; use {', '.join(PROBLEM_KINDS)}")
-        return await answer(lambda: ready(exclude))(request)
+        return await json_handler(lambda: ready(exclude))(request)
 
     return serve
 
@@ -146,7 +146,7 @@ def site(
     websocket: str = "/ws",
 ) -> Site:
     """Build the site for one listener. ``pages`` is from ``pages_of``; ``websocket`` is its WebSocket path."""
-    routes = [Route("GET", "/healthz", answer(healthy)), Route("GET", "/readyz", readiness_handler(ready))]
+    routes = [Route("GET", "/healthz", json_handler(healthy)), Route("GET", "/readyz", readiness_handler(ready))]
     if metrics is not None:
         routes.append(Route("GET", "/metrics", metrics))
     for path, (name, content_type) in STATIC.items():

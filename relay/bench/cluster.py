@@ -32,7 +32,7 @@ from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, folder, node, node_config, process
 from relay.client.aio import connect
-from relay.cluster.routing.codec import frame_of, have_record, read_have, records_of
+from relay.cluster.routing.codec import frame_of, interest_record, read_interest, records_of
 from relay.cluster.routing.directory import InterestDirectory, PeerInterest
 from relay.cluster.routing.interest import CHANNEL, HERE, InterestCursor, LocalInterest
 from relay.errors import Unavailable
@@ -207,10 +207,10 @@ def _sync_interest(interest: LocalInterest) -> list[float]:
     while not announcer.done:
         started_at = time.thread_time()
         version, changes, reset = announcer.next()
-        frame = frame_of([have_record(version, changes, reset=reset)])
+        frame = frame_of([interest_record(version, changes, reset=reset)])
         sent = time.thread_time()
         for _, _, at, end in records_of(frame):
-            directory.take(known, *read_have(frame, at, end), reset)
+            directory.apply_changes(known, *read_interest(frame, at, end), reset)
         steps += [sent - started_at, time.thread_time() - sent]
     if len(known.bits) != CHANNELS:
         raise LoadFailed(f"only {len(known.bits)} of {CHANNELS} channels arrived")

@@ -89,7 +89,7 @@ def _option(key: str, field: inspect.Field) -> click.Option:
     return click.Option([name, key], type=kind, default=None, multiple=several, help=help_)
 
 
-def everything(*nouns: click.Group) -> click.Group:
+def admin_group(*nouns: click.Group) -> click.Group:
     """Build the ``relay admin`` group, which has every operation except those that send messages.
 
     ``nouns`` contains command groups that have already been built, which are added instead of being built again.
@@ -123,6 +123,6 @@ session: Final = group("session", "List and end sessions, or request new tokens 
 tunnel: Final = group("tunnel", "List tunnels, and open and close them on clients.")
 user: Final = group("user", "List online users, or look one up.")
 webhook: Final = group("webhook", "List webhooks and retry their pending deliveries.")
-admin: Final = everything(
+admin: Final = admin_group(
     channel, cluster, drain, listener, logger, node, procedure, proxy, session, tunnel, user, webhook
 )

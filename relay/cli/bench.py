@@ -31,7 +31,19 @@ CLUSTER_SHARE = 0.4
 
 That benchmark repeats a set of ten measurements ``--rounds`` times.
 """
-FIGURES = ("history", "recovery", "queues", "api", "proxy", "rooms", "turn", "tunnel", "files", "cluster", "dialects")
+IN_PROCESS_WORKLOADS = (
+    "history",
+    "recovery",
+    "queues",
+    "api",
+    "proxy",
+    "rooms",
+    "turn",
+    "tunnel",
+    "files",
+    "cluster",
+    "dialects",
+)
 """The workloads that are measured in this process instead of by a load generator.
 
 The ``durable`` workload is also measured in this process if no ``--url`` is given.
@@ -66,7 +78,7 @@ raft             writes to a cluster of three, 1, 100 and 1000 (or --window)
 
 
 @click.command(epilog=WORKLOADS)
-@click.argument("workload", type=click.Choice((*NAMES, *FIGURES, RAFT, ENGINE)))
+@click.argument("workload", type=click.Choice((*NAMES, *IN_PROCESS_WORKLOADS, RAFT, ENGINE)))
 @click.option("--url", help="Client address of a running node. Default: start one.")
 @click.option("--transport", type=click.Choice(TRANSPORTS), default="tcp", show_default=True)
 @click.option("--form", type=click.Choice(list(DIALECTS)), default="binary", show_default=True)
@@ -102,10 +114,10 @@ def bench(
     if workload == ENGINE:
         _engine(reactor, as_json, given)
         return
-    if workload in FIGURES or (workload == "durable" and url is None):
+    if workload in IN_PROCESS_WORKLOADS or (workload == "durable" and url is None):
         if url is not None:
             raise ConfigError(f"{workload} starts its own node, so it does not accept --url")
-        _figures(workload, transport, reactor, as_json, given | {"rounds": rounds})
+        _run_in_process(workload, transport, reactor, as_json, given | {"rounds": rounds})
         return
     _bench(workload, url, transport, DIALECTS[form], reactor, processes, as_json, plot, given)
 
@@ -117,7 +129,7 @@ def _bench(
     """Run a workload with the load generator, starting and stopping a node if there is no ``url``."""
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(node(reactor, transport=transport)) if url is None else None
-        address = server.addresses[transport] if server is not None else _checked(url or "")
+        address = server.addresses[transport] if server is not None else _validate_url(url or "")
         asked = loads(workload, address, processes, dialect=dialect, **given)
         why = generator()[1] if compiled_for(address) else "the compiled one does not speak this transport"
         if why:
@@ -131,7 +143,7 @@ def _bench(
     each = None
     if workload == "idle" and result.resident_bytes is not None:
         each = (result.resident_bytes - before) / sum(load.connections for load in asked)
-    reached = _reached(workload, result)
+    reached = _targeted_measurements(workload, result)
     if as_json:
         beside: dict[str, Any] = {"figures": [each.as_json() for each in reached]}
         beside |= {"bytes_per_connection": each, "progress": seen, "generator": "python" if why else "go"}
@@ -167,7 +179,7 @@ def _engine(reactor: str, as_json: bool, given: dict[str, Any]) -> None:
     click.echo(json.dumps({"workload": ENGINE, **figures}) if as_json else "\n".join(cluster_backends.table(figures)))
 
 
-def _figures(
+def _run_in_process(
     workload: str, transport: str, reactor: str, as_json: bool, given: dict[str, Any]
 ) -> None:  # fmt: skip
     """Run a workload that has its own module, and print its measurements with their targets."""
@@ -222,7 +234,7 @@ def _durable(server: Server, transport: str, given: dict[str, Any]) -> list[Meas
     return durable.measure(server, transport, given["seconds"], given["payload"] or 200, **wanted)
 
 
-def _reached(workload: str, result: Result) -> list[Measurement]:
+def _targeted_measurements(workload: str, result: Result) -> list[Measurement]:
     """Return the workload's measurements that have a performance target."""
     if workload != "queue":
         return []
@@ -234,7 +246,7 @@ def _reached(workload: str, result: Result) -> list[Measurement]:
     return found
 
 
-def _checked(url: str) -> str:
+def _validate_url(url: str) -> str:
     """Validate and return the ``--url`` of a running node. Raises ``ConfigError``."""
     if url.partition("://")[0] not in SCHEMES:
         raise ConfigError(f"--url: one of {', '.join(each + '://' for each in SCHEMES)} is expected")

@@ -56,20 +56,20 @@ def run_command(command: Command, options: Options, endless: bool = False, loop:
     logging.getLogger("relay.client").addFilter(lambda record: "has ended" not in record.getMessage())
     try:
         with asyncio.Runner(loop_factory=loop) as runner:
-            return runner.run(_guarded(command, options, endless))
+            return runner.run(_run_with_signals(command, options, endless))
     except BrokenPipeError:
         abandon()
         return 0
 
 
-async def _guarded(command: Command, options: Options, endless: bool) -> int:
+async def _run_with_signals(command: Command, options: Options, endless: bool) -> int:
     task = asyncio.current_task()
     assert task is not None
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, task.cancel)
     try:
-        return await _connected(command, options)
+        return await _connect_and_run(command, options)
     except RelayError as error:
         if isinstance(error, CannotWrite):
             abandon()
@@ -79,7 +79,7 @@ async def _guarded(command: Command, options: Options, endless: bool) -> int:
         return 0 if endless else INTERRUPTED
 
 
-async def _connected(command: Command, options: Options) -> int:
+async def _connect_and_run(command: Command, options: Options) -> int:
     metadata = {}
     for pair in options.get("metadata", ()):
         key, equals, value = pair.partition("=")
@@ -99,7 +99,7 @@ async def _connected(command: Command, options: Options) -> int:
         *options["urls"], prefer=options["prefer"],
         user=options["user"], token=options["token"], password=options["password"], realm=options["realm"],
         device=options["device"], options=settings, on_state=_StateReporter(options["as_json"]),
-        on_recovered=_recovered,
+        on_recovered=_report_recovery,
     )  # fmt: skip
     async with client:
         return await command(client, {**options, "metadata": metadata})
@@ -134,7 +134,7 @@ class _StateReporter:
                 print(f"relay: {changed.reason}; trying again", file=sys.stderr)
 
 
-def _recovered(channel: str, recovered: bool) -> None:
+def _report_recovery(channel: str, recovered: bool) -> None:
     """Report on standard error whether a channel's missed events were recovered."""
     how = "nothing was missed" if recovered else "the missed messages are no longer available"
     print(f"relay: {channel}: {how}", file=sys.stderr)
@@ -146,10 +146,10 @@ def _recovered(channel: str, recovered: bool) -> None:
 def _value(options: Options) -> tuple[Any, str | None]:
     """Read the message value from the command line or standard input, and return it with its codec."""
     given: str | None = options["value"]
-    return _typed(sys.stdin.buffer.read() if given in (None, "-") else os.fsencode(given), options["codec"])
+    return _parse_body(sys.stdin.buffer.read() if given in (None, "-") else os.fsencode(given), options["codec"])
 
 
-def _typed(data: bytes, codec: str | None) -> tuple[Any, str | None]:
+def _parse_body(data: bytes, codec: str | None) -> tuple[Any, str | None]:
     if codec == "raw":
         return data, codec
     try:
@@ -161,7 +161,7 @@ def _typed(data: bytes, codec: str | None) -> tuple[Any, str | None]:
         raise BadBody(f"the value is not valid {codec}: {error}") from None
 
 
-def _shown(event: Event) -> tuple[Any, str]:
+def _format_event(event: Event) -> tuple[Any, str]:
     """Return the event's value in two forms: for JSON output, and as a line of text."""
     try:
         value = event.value
@@ -179,7 +179,7 @@ def _shown(event: Event) -> tuple[Any, str]:
 
 
 def _print_event(event: Event, as_json: bool) -> None:
-    value, line = _shown(event)
+    value, line = _format_event(event)
     found = {
         "kind": event.kind, "name": event.name, "user": event.sender_user, "session": event.sender_session,
         "codec": event.codec, "value": value, "metadata": event.metadata,
@@ -223,7 +223,7 @@ async def _pub(client: Client, options: Options) -> int:
         return 0
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.buffer.readline):
-        await publish(*_typed(line.rstrip(b"\r\n"), options["codec"]))
+        await publish(*_parse_body(line.rstrip(b"\r\n"), options["codec"]))
     return 0
 
 
@@ -298,7 +298,7 @@ async def _history(client: Client, options: Options) -> int:
         backwards=backwards,
     )  # fmt: skip
     for event in reversed(found.events) if last else found.events:
-        value, line = _shown(event)
+        value, line = _format_event(event)
         at_ms = event.fields.get("accepted_at", 0)
         show_result(
             as_json,
@@ -315,7 +315,7 @@ async def _last(client: Client, options: Options) -> int:
     limit, as_json = options["limit"], options["as_json"]
     found = await client.last_values(options["pattern"], limit=limit, after=options["after"])
     for event in found:
-        value, line = _shown(event)
+        value, line = _format_event(event)
         at_ms = event.fields.get("accepted_at", 0)
         show_result(
             as_json,
@@ -362,7 +362,7 @@ async def _call(client: Client, options: Options) -> int:
     name, as_json = options["name"], options["as_json"]
 
     def show(event: Event) -> None:
-        shown, line = _shown(event)
+        shown, line = _format_event(event)
         if as_json:
             show_result(True, {"value": shown, "codec": event.codec, "metadata": event.metadata}, "")
         elif event.codec == "raw" and not sys.stdout.isatty():
@@ -444,7 +444,7 @@ async def run_shell(command: tuple[str, ...], pull: Event) -> tuple[int, Answer 
     if status != 0:
         text = stderr[-STDERR_BYTES_SHOWN:].decode(errors="replace").strip() or f"the command ended with {status}"
         return status, ApplicationError(text, app_code=COMMAND_FAILED, data={"status": status})
-    value, codec = _typed(output, None)
+    value, codec = _parse_body(output, None)
     return 0, Answer(value, codec)
 
 

@@ -18,7 +18,7 @@ from relay.cli.exit_codes import FAILED
 from relay.cli.progress import size_text
 from relay.client.aio import Client
 
-AGAIN_S = 0.5
+RETRY_S = 0.5
 GRID_NODES_MAX = 8
 """The largest number of nodes for which the table of links is printed."""
 
@@ -34,7 +34,7 @@ def run(wait_s: float, options: Options) -> int:
             status = msgspec.convert(reply, ClusterStatus)
             if status.well or now() >= until:
                 break
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
         print(json.dumps(reply, ensure_ascii=False) if options["as_json"] else "\n".join(lines(status)))
         return 0 if status.well else FAILED
 

@@ -15,7 +15,7 @@ from relay.config.loader.file_notes import file_notes
 from relay.config.loader.load import review
 from relay.errors import ConfigError
 from relay.node.checks.config import problems
-from relay.node.checks.preflight import folders, ports
+from relay.node.checks.preflight import ports, unwritable_directories
 from relay.node.checks.warnings import notes
 from relay.node.plugins import add_config_directory_to_path, load_plugins
 
@@ -34,7 +34,7 @@ def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]
         each for each in (*problems(config), *_plugins(config, file)) if not any(follows(each, one) for one in places)
     ]
     noted: list[str] = []
-    for message, always in folders(config):
+    for message, always in unwritable_directories(config):
         (more if always else noted).append(message)
     found += [f"{file}: {each}" for each in more]
     if found:

@@ -83,9 +83,9 @@ def page() -> str:
     return "\n".join(parts)
 
 
-def sections() -> Places:
+def sections() -> Sections:
     """Return each section type, in page order, with the paths at which it occurs."""
-    found: Places = {}
+    found: Sections = {}
 
     def visit(shape: inspect.StructType, path: str) -> None:
         first = shape.cls not in found
@@ -108,10 +108,10 @@ def _inner(shape: inspect.Type) -> tuple[inspect.StructType | None, bool]:
     return shapes.section(shape), False
 
 
-Places = dict[type, tuple[list[str], inspect.StructType]]
+Sections = dict[type, tuple[list[str], inspect.StructType]]
 
 
-def _section(paths: list[str], shape: inspect.StructType, places: Places) -> Iterator[str]:
+def _section(paths: list[str], shape: inspect.StructType, places: Sections) -> Iterator[str]:
     yield f"## {_title(paths)}"
     yield ""
     yield _text(shape)
@@ -123,11 +123,11 @@ def _section(paths: list[str], shape: inspect.StructType, places: Places) -> Ite
     yield "|---|---|---|---|"
     for field in shape.fields:
         inner, _ = _inner(field.type)
-        value, about = value_words(field), shapes.description(field.type)
+        value, about = describe_value(field), shapes.description(field.type)
         if inner is not None and inner.cls in places:
             value = value.replace("section", f"[section]({_anchor(places[inner.cls][0])})", 1)
             about = about or _text(inner).partition("\n")[0]
-        cells = (f"`{field.encode_name}`", value, default_words(field), about)
+        cells = (f"`{field.encode_name}`", value, describe_default(field), about)
         yield "| " + " | ".join(each.replace("|", "\\|") for each in cells) + " |"
 
 
@@ -151,7 +151,7 @@ def _anchor(paths: list[str]) -> str:
     return "#" + re.sub(r"[^a-z0-9_-]", "", _title(paths).lower().replace(" ", "-"))
 
 
-def value_words(field: inspect.Field) -> str:
+def describe_value(field: inspect.Field) -> str:
     """Describe a setting's type, unit and bounds."""
     shape = field.type
     if shapes.is_secret(shape):
@@ -202,7 +202,7 @@ def unit(name: str) -> str:
     return next((_UNITS[word] for word in reversed(words) if word in _UNITS), "")
 
 
-def default_words(field: inspect.Field) -> str:
+def describe_default(field: inspect.Field) -> str:
     """Format a setting's default value."""
     if field.required:
         return "*required*"
@@ -211,10 +211,10 @@ def default_words(field: inspect.Field) -> str:
         return "everything but `bind`"
     if isinstance(value, msgspec.Struct):
         return "its defaults"
-    return f"`{json.dumps(brief(value), ensure_ascii=False)}`"
+    return f"`{json.dumps(without_defaults(value), ensure_ascii=False)}`"
 
 
-def brief(value: Any) -> Any:
+def without_defaults(value: Any) -> Any:
     """Convert ``value`` to plain data, omitting fields that have their default values."""
     if isinstance(value, msgspec.Struct):
         pairs = {
@@ -222,5 +222,5 @@ def brief(value: Any) -> Any:
             for field in shapes.struct(type(value)).fields
             if field.required or getattr(value, field.name) != shapes.default(field)
         }
-        return {name: brief(each) for name, each in pairs.items()}
-    return [brief(each) for each in value] if isinstance(value, tuple) else value
+        return {name: without_defaults(each) for name, each in pairs.items()}
+    return [without_defaults(each) for each in value] if isinstance(value, tuple) else value

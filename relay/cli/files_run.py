@@ -77,7 +77,7 @@ async def _receive(client: Client, options: Options) -> int:
             print(f"relay: waiting for files: relay send FILE --to {client.welcome.user or 'USER'}", file=sys.stderr)
         tasks = [
             asyncio.ensure_future(each)
-            for each in (inbox.enough.wait(), client.wait_closed(), _fetch(client, receiver, inbox, as_json))
+            for each in (inbox.limit_reached.wait(), client.wait_closed(), _fetch(client, receiver, inbox, as_json))
         ]
         try:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -105,7 +105,7 @@ async def _fetch(client: Client, receiver: Receiver, inbox: _Inbox, as_json: boo
             if not error.temporary and client.state == "ready":
                 raise
             waiting = []
-        for each in (each for each in waiting if each.id not in refused and not inbox.enough.is_set()):
+        for each in (each for each in waiting if each.id not in refused and not inbox.limit_reached.is_set()):
             try:
                 async with inbox.fetching:
                     await receiver.fetch(each)
@@ -123,7 +123,7 @@ class _Inbox:
 
     def __init__(self, options: Options) -> None:
         self.bar = ProgressBar(options["as_json"], time.monotonic)
-        self.enough = asyncio.Event()
+        self.limit_reached = asyncio.Event()
         self.fetching = asyncio.Lock()
         self._options = options
         self._count = 0
@@ -131,7 +131,7 @@ class _Inbox:
 
     async def accept(self, incoming: Incoming) -> bool:
         options = self._options
-        if self.enough.is_set() or (options["size_max"] is not None and incoming.size > options["size_max"]):
+        if self.limit_reached.is_set() or (options["size_max"] is not None and incoming.size > options["size_max"]):
             return False
         if options["users"]:
             return incoming.user in options["users"]
@@ -144,7 +144,7 @@ class _Inbox:
         show_result(self._options["as_json"], facts, line)
         self._count += 1
         if self._count == self._options["count"]:
-            self.enough.set()
+            self.limit_reached.set()
 
     async def _prompt(self, incoming: Incoming) -> bool:
         loop, typed = asyncio.get_running_loop(), asyncio.Event()

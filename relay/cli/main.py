@@ -108,7 +108,7 @@ class LazyGroup(click.Group):
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return all command names, including aliases."""
-        names = self._listed()
+        names = self._visible_commands()
         return [*names, *(name for name, target in ALIASES.items() if target in names)]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -133,7 +133,7 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by section, without importing them."""
-        names = self._listed()
+        names = self._visible_commands()
         width = max(map(len, names))
         for title, section in SECTIONS.items():
             members = [name for name in names if name in section or (title == OTHER and name in self.commands)]
@@ -143,11 +143,11 @@ class LazyGroup(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete the names of commands and options, without importing the commands."""
-        names = [name for name in self._listed() if name.startswith(incomplete)]
+        names = [name for name in self._visible_commands() if name.startswith(incomplete)]
         commands = [CompletionItem(name, help=self._help(name)) for name in names]
         return [*commands, *click.Command.shell_complete(self, ctx, incomplete)]
 
-    def _listed(self) -> list[str]:
+    def _visible_commands(self) -> list[str]:
         """Return the names to show, skipping commands whose module is not installed."""
         return [*(name for name, (target, _) in COMMANDS.items() if _is_installed(target)), *sorted(self.commands)]
 

@@ -43,12 +43,12 @@ async def _report(client: Client, options: dict[str, Any]) -> int:
     from relay.cli.output import show_result
 
     network = await client.network()
-    lines = "\n".join(textwrap.fill(sentence, 100) for sentence in in_words(network))
+    lines = "\n".join(textwrap.fill(sentence, 100) for sentence in describe_network(network))
     show_result(options["as_json"], to_builtins(network), lines)
     return 0
 
 
-def in_words(network: NatReport) -> list[str]:
+def describe_network(network: NatReport) -> list[str]:
     """Describe the report and its consequences as a list of sentences."""
     if not network.servers:
         return [

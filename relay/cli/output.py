@@ -97,7 +97,7 @@ class Output:
         self._encoding = sys.stdout.encoding
         self._poll = select.poll()
         self._poll.register(self._file, select.POLLOUT)
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def write(self, line: str) -> None:
         """Write ``line`` and, on a pipe, wait until it has been read.
@@ -107,24 +107,24 @@ class Output:
         if sys.stdout.isatty():
             line = line.translate(IN_TEXT)
         data = memoryview(f"{line}\n".encode(self._encoding, "backslashreplace"))
-        async with self._turn:
+        async with self._lock:
             try:
                 while data:
-                    await self._until(self._has_room)
+                    await self._wait_until(self._is_writable)
                     data = data[os.write(self._file, data[:PIECE_BYTES]) :]
                 if self._is_pipe:
-                    await self._until(self._was_read)
+                    await self._wait_until(self._was_read)
             except OSError as error:
                 raise cannot_write(error) from None
 
-    async def _until(self, is_so: Callable[[], bool]) -> None:
+    async def _wait_until(self, is_so: Callable[[], bool]) -> None:
         backoff = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
         for turn in range(sys.maxsize):
             if is_so():
                 return
             await asyncio.sleep(0 if turn < TURNS else backoff.next_s())
 
-    def _has_room(self) -> bool:
+    def _is_writable(self) -> bool:
         return bool(self._poll.poll(0))  # Also true if the reader has gone; the write then fails.
 
     def _was_read(self) -> bool:

@@ -57,7 +57,7 @@ class ProgressBar:
         self.hidden = False
         self._as_json = as_json
         self._now = now
-        self._seen: dict[str, deque[tuple[float, int]]] = {}
+        self._samples: dict[str, deque[tuple[float, int]]] = {}
         self._drawn_at = -DRAW_S
         self._drawn = False
 
@@ -67,8 +67,8 @@ class ProgressBar:
         if now - self._drawn_at < DRAW_S or self.hidden:
             return
         self._drawn_at = now
-        self._seen = {name: each for name, each in self._seen.items() if now - each[-1][0] < RATE_S}
-        seen = self._seen.setdefault(progress.name, deque(maxlen=int(RATE_S / DRAW_S)))
+        self._samples = {name: each for name, each in self._samples.items() if now - each[-1][0] < RATE_S}
+        seen = self._samples.setdefault(progress.name, deque(maxlen=int(RATE_S / DRAW_S)))
         seen.append((now, progress.done))
         rate = max(0.0, (progress.done - seen[0][1]) / (now - seen[0][0])) if len(seen) > 1 else 0.0
         if self._as_json:

@@ -82,7 +82,7 @@ def consume(**options: Any) -> None:
     _run("consume", options)
 
 
-def _simple(op: str, text: str, *decorators: Any, name: str = "") -> None:
+def _add_simple_command(op: str, text: str, *decorators: Any, name: str = "") -> None:
     """Add a command for the queue operation ``op``, named after it unless ``name`` is given."""
 
     def command(**options: Any) -> None:
@@ -96,13 +96,15 @@ def _simple(op: str, text: str, *decorators: Any, name: str = "") -> None:
     queue.command(name or op)(command)
 
 
-_simple("info", "Count the waiting messages, unacknowledged ones and dead letters, and show whether QUEUE is paused.")
-_simple("peek", "Show waiting messages without consuming them.", _page)
-_simple("dead", "Show the dead letters, each with the reason it failed.", _page, name="dead-letters")
-_simple("pause", "Stop delivering from QUEUE.")
-_simple("resume", "Resume delivering from QUEUE.")
-_simple("purge", "Remove all messages, including unacknowledged ones. Dead letters are kept.")
-_simple("requeue", "Move dead letters back into QUEUE.", _numbers)
-_simple("remove", "Remove dead letters.", _numbers)
+_add_simple_command(
+    "info", "Count the waiting messages, unacknowledged ones and dead letters, and show whether QUEUE is paused."
+)
+_add_simple_command("peek", "Show waiting messages without consuming them.", _page)
+_add_simple_command("dead", "Show the dead letters, each with the reason it failed.", _page, name="dead-letters")
+_add_simple_command("pause", "Stop delivering from QUEUE.")
+_add_simple_command("resume", "Resume delivering from QUEUE.")
+_add_simple_command("purge", "Remove all messages, including unacknowledged ones. Dead letters are kept.")
+_add_simple_command("requeue", "Move dead letters back into QUEUE.", _numbers)
+_add_simple_command("remove", "Remove dead letters.", _numbers)
 queue.add_command(alias(enqueue, "put"))
 queue.add_command(alias(queue.commands["dead-letters"], "dead"))

@@ -9,7 +9,7 @@ from base64 import b64decode
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from relay.cli.client_run import EARLIER, Options, _count, _shown, _typed, _value, run_command, run_shell
+from relay.cli.client_run import EARLIER, Options, _count, _format_event, _parse_body, _value, run_command, run_shell
 from relay.cli.exit_codes import FAILED
 from relay.cli.output import CannotWrite, Output, show_result
 from relay.client.aio import Client
@@ -49,7 +49,7 @@ async def _put(client: Client, options: Options) -> int:
         return 0
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.buffer.readline):
-        await put(*_typed(line.rstrip(b"\r\n"), None if options["codec"] is None else options["codec"]))
+        await put(*_parse_body(line.rstrip(b"\r\n"), None if options["codec"] is None else options["codec"]))
     return 0
 
 
@@ -69,7 +69,7 @@ async def _consume(client: Client, options: Options) -> int:
             await delivery.release()
             return
         begun += 1
-        found, line = _described(delivery)
+        found, line = _describe_delivery(delivery)
         if command:
             status, _ = await run_shell(command, delivery)
             found["status"] = status
@@ -103,8 +103,8 @@ async def _consume(client: Client, options: Options) -> int:
     return 0
 
 
-def _described(delivery: Delivery) -> tuple[dict[str, Any], str]:
-    value, line = _shown(delivery)
+def _describe_delivery(delivery: Delivery) -> tuple[dict[str, Any], str]:
+    value, line = _format_event(delivery)
     sender = delivery.sender_user or delivery.sender_session[-8:] or "server"
     found = {
         "queue": delivery.queue, "offset": delivery.offset, "deliveries": delivery.deliveries, "name": delivery.name,
@@ -125,17 +125,19 @@ async def _command(client: Client, options: Options) -> int:
         if reply["more"] and not options["as_json"]:
             print(f"there are more: --after {reply['messages'][-1]['offset']}")
         return 0
-    show_result(options["as_json"], reply, "\n".join(f"{key:10} {_plain(value)}" for key, value in reply.items()))
+    show_result(
+        options["as_json"], reply, "\n".join(f"{key:10} {_format_value(value)}" for key, value in reply.items())
+    )
     return 0 if options["op"] != "requeue" or reply["requeued"] or options["everything"] else FAILED
 
 
-def _plain(value: object) -> str:
+def _format_value(value: object) -> str:
     return {True: "yes", False: "no"}[value] if isinstance(value, bool) else str(value)
 
 
 def _show_stored(found: dict[str, Any], as_json: bool) -> None:
     body = b64decode(found.pop("data"))
-    value, line = _shown(Event(Message(kinds.PUSH, found.get("name", ""), body, found.get("codec", kinds.RAW))))
+    value, line = _format_event(Event(Message(kinds.PUSH, found.get("name", ""), body, found.get("codec", kinds.RAW))))
     sender = found.get("from_user", "")
     notes = [f"priority {found['priority']}"] if found["priority"] != 1 else []
     if found["deliveries"]:

@@ -19,7 +19,7 @@ from relay.errors import ConnectionClosed, DeadlineExceeded, RelayError, Unavail
 
 WATCH_S: Final = 300.0
 """The timeout of one watch request. The watch then continues from the last revision with a new request."""
-AGAIN_S: Final = 0.2
+RETRY_S: Final = 0.2
 
 Answer = dict[str, Any]
 
@@ -33,17 +33,17 @@ def run(name: str, options: Options) -> int:
         return _on_the_leader(name, options)
     if name in _READS:
         return run_command(_READS[name], options, endless=name == "watch")
-    return run_command(guarded(_WRITES[name]), options)
+    return run_command(write_command(_WRITES[name]), options)
 
 
-async def ask(client: Client, name: str, **arguments: Any) -> Answer:
+async def call_raft(client: Client, name: str, **arguments: Any) -> Answer:
     """Call ``$raft.name`` with the arguments that are not None, and return the reply."""
     given = {key: value for key, value in arguments.items() if value is not None}
     answer: Answer = (await client.call(f"$raft.{name}", given)).value
     return answer
 
 
-def guarded(command: Command) -> Command:
+def write_command(command: Command) -> Command:
     """Wrap a write command so that it exits with the status ``UNKNOWN`` if the write may or may not have happened."""
 
     async def write(client: Client, options: Options) -> int:
@@ -75,7 +75,7 @@ async def _put(client: Client, options: Options) -> int:
         text = value.decode()
     except UnicodeDecodeError:
         data = base64.b64encode(value).decode()
-    answer = await ask(
+    answer = await call_raft(
         client, "put", key=options["name"], value=text, data=data, lease=options["lease"],
         absent=options["absent"] or None, revision=options["revision"], equals=options["equals"],
     )  # fmt: skip
@@ -95,7 +95,7 @@ async def _load(client: Client, options: Options) -> int:
         if pair.get("lease") or str(key).startswith(RESERVED) or is_internal(str(key)):
             left += 1
             continue
-        await ask(client, "put", key=key, value=value, data=data)
+        await call_raft(client, "put", key=key, value=value, data=data)
         loaded += 1
     summary = f"set {loaded} keys; skipped {left} keys that belong to leases or to relay itself"
     _print(options, {"loaded": loaded, "left": left}, summary)
@@ -104,7 +104,7 @@ async def _load(client: Client, options: Options) -> int:
 
 async def _get(client: Client, options: Options) -> int:
     if not options["prefix"]:
-        pair = await ask(client, "get", key=options["name"], stale=options["stale"])
+        pair = await call_raft(client, "get", key=options["name"], stale=options["stale"])
         if options["as_json"]:
             _print(options, pair, "")
         elif options["keys"]:
@@ -114,10 +114,10 @@ async def _get(client: Client, options: Options) -> int:
         return 0
     start = ""
     while True:
-        answer = await ask(client, "range", prefix=options["name"], start=start, stale=options["stale"])
+        answer = await call_raft(client, "range", prefix=options["name"], start=start, stale=options["stale"])
         for pair in answer["pairs"]:
             name = json.dumps(pair["key"], ensure_ascii=False)[1:-1]
-            _print(options, pair, name if options["keys"] else f"{name}\t{_shown(pair)}")
+            _print(options, pair, name if options["keys"] else f"{name}\t{_format_value(pair)}")
         start = answer["next"]
         if not start:
             return 0
@@ -125,7 +125,7 @@ async def _get(client: Client, options: Options) -> int:
 
 async def _delete(client: Client, options: Options) -> int:
     which = {"prefix": options["name"]} if options["prefix"] else {"key": options["name"]}
-    answer = await ask(client, "delete", revision=options["revision"], **which)
+    answer = await call_raft(client, "delete", revision=options["revision"], **which)
     _print(options, answer, f"{answer['deleted']} deleted at revision {answer['revision']}")
     return 0 if answer["deleted"] else FAILED
 
@@ -154,21 +154,21 @@ async def _watch(client: Client, options: Options) -> int:
         except (Unavailable, ConnectionClosed):
             if client.state == "closed":
                 raise
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRY_S)
 
 
 def _change(change: Answer) -> str:
     name = json.dumps(change["key"], ensure_ascii=False)[1:-1]
     if change["type"] == "delete":
         return f"{change['revision']}\tdelete\t{name}"
-    return f"{change['revision']}\tput\t{name}\t{_shown(change)}"
+    return f"{change['revision']}\tput\t{name}\t{_format_value(change)}"
 
 
 def _value(pair: Answer) -> bytes:
     return str(pair["value"]).encode() if "value" in pair else base64.b64decode(pair["data"])
 
 
-def _shown(pair: Answer) -> str:
+def _format_value(pair: Answer) -> str:
     """Format a value as one line."""
     if "value" not in pair:
         return f"({len(base64.b64decode(pair['data']))} bytes)"
@@ -192,7 +192,7 @@ def _status(options: Options) -> int:
         found: list[Answer] = []
 
         async def one(client: Client, _: Options, found: list[Answer] = found) -> int:
-            found.append(await ask(client, "status"))
+            found.append(await call_raft(client, "status"))
             return 0
 
         status = run_command(one, {**options, "urls": [url]})
@@ -207,15 +207,15 @@ def _describe(url: str, answer: Answer) -> str:
     led_by = f"node {answer['leader']} leads" if answer["leader"] else "no leader"
     lines = [
         f"{url}  node {answer['node']} of {answer['cluster']}: {answer['role']}, {led_by}, term {answer['term']}",
-        f"  voters {_listed(answer['voters'])}, learners {_listed(answer['learners'])}"
-        + (f", leaving {_listed(answer['outgoing'])}" if answer["outgoing"] else ""),
+        f"  voters {_format_field(answer['voters'])}, learners {_format_field(answer['learners'])}"
+        + (f", leaving {_format_field(answer['outgoing'])}" if answer["outgoing"] else ""),
         f"  log {answer['first']} to {answer['last']}, committed {answer['committed']}, applied {answer['applied']}, "
         f"snapshot {answer['snapshot'] or '-'}",
         f"  revision {answer['revision']}, history from {answer['compacted'] + 1}: {answer['keys']} keys, "
         f"{answer['bytes']} bytes, {answer['leases']} leases, {answer['sessions']} sessions",
     ]
     lines += [
-        f"  member {each['node']} {'learner' if each['learner'] else 'voter'} {_words(each['state'])}, "
+        f"  member {each['node']} {'learner' if each['learner'] else 'voter'} {_state_name(each['state'])}, "
         + f"has {each['match']}"
         + ("" if each["active"] else ", silent")
         for each in answer["progress"]
@@ -223,7 +223,7 @@ def _describe(url: str, answer: Answer) -> str:
     return "\n".join(lines)
 
 
-def _words(state: str) -> str:
+def _state_name(state: str) -> str:
     return state.removeprefix("State").lower()
 
 
@@ -235,11 +235,11 @@ def _on_the_leader(name: str, options: Options) -> int:
         leads: list[bool] = []
 
         async def one(client: Client, given: Options, leads: list[bool] = leads, last: bool = url == urls[-1]) -> int:
-            leads.append((await ask(client, "status"))["leading"])
+            leads.append((await call_raft(client, "status"))["leading"])
             # Run it on the last node regardless, because its error names the leader.
             return await command(client, given) if leads[0] or last else 0
 
-        status = run_command(guarded(one), {**options, "urls": [url]})
+        status = run_command(write_command(one), {**options, "urls": [url]})
         if leads and leads[0]:
             return status
     return status
@@ -247,26 +247,26 @@ def _on_the_leader(name: str, options: Options) -> int:
 
 def _members(name: str) -> Callable[[Client, Options], Awaitable[int]]:
     async def change(client: Client, options: Options) -> int:
-        answer = await ask(client, name, node=options["node"])
+        answer = await call_raft(client, name, node=options["node"])
         members = answer["members"]
-        _print(options, answer, "  ".join(f"{key} {_listed(value)}" for key, value in members.items()))
+        _print(options, answer, "  ".join(f"{key} {_format_field(value)}" for key, value in members.items()))
         return 0
 
     return change
 
 
-def _listed(value: object) -> str:
+def _format_field(value: object) -> str:
     return " ".join(map(str, value)) or "-" if isinstance(value, list) else str(value)
 
 
 async def _transfer(client: Client, options: Options) -> int:
-    answer = await ask(client, "transfer", node=options["node"])
+    answer = await call_raft(client, "transfer", node=options["node"])
     _print(options, answer, f"node {answer['leader']} leads")
     return 0
 
 
 async def _snapshot(client: Client, options: Options) -> int:
-    answer = await ask(client, "snapshot")
+    answer = await call_raft(client, "snapshot")
     _print(options, answer, f"snapshot at index {answer['index']}")
     return 0
 

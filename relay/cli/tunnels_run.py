@@ -71,11 +71,11 @@ async def _serve(plan: TunnelsFile, client: Client, options: Options) -> int:
         if public or plan.allow:
             await stack.enter_async_context(tunnels)
         opened = [await tunnels.expose(each) for each in public]
-        await _between_clients(plan, forwards, client.welcome.user, lines)
+        await _start_private_tunnels(plan, forwards, client.welcome.user, lines)
         if plan.allow:
             lines.emit({"event": "waiting"}, f"operators may open tunnels to {', '.join(map(str, plan.allow))}")
         try:
-            await _until(lambda: client.state == "closed" or not (lasts or tunnels.tunnels or tunnels.streams))
+            await _wait_until(lambda: client.state == "closed" or not (lasts or tunnels.tunnels or tunnels.streams))
         except asyncio.CancelledError:
             forwards.stop_accepting()
             with suppress(TimeoutError, RelayError):
@@ -90,7 +90,7 @@ async def _serve(plan: TunnelsFile, client: Client, options: Options) -> int:
     return 0
 
 
-async def _between_clients(plan: TunnelsFile, forwards: Forwards, user: str, lines: _Reporter) -> None:
+async def _start_private_tunnels(plan: TunnelsFile, forwards: Forwards, user: str, lines: _Reporter) -> None:
     for exposure in (each for each in plan.expose if each.to):
         name = forwards.offer(exposure)
         words = f"{target_of(exposure.target)} is for {', '.join(exposure.to)}: relay forward PORT {user}:{name}"
@@ -106,10 +106,10 @@ async def _drain(streams: Callable[[], int], drain_s: float) -> None:
     if streams() and drain_s:
         print(f"relay: {streams()} open; waiting up to {drain_s:g} s, Ctrl-C cuts them off", file=sys.stderr)
         with suppress(TimeoutError):
-            await asyncio.wait_for(_until(lambda: not streams()), drain_s)
+            await asyncio.wait_for(_wait_until(lambda: not streams()), drain_s)
 
 
-async def _until(condition: Callable[[], bool]) -> None:
+async def _wait_until(condition: Callable[[], bool]) -> None:
     while not condition():  # noqa: ASYNC110 - the condition depends on state that has no events
         await asyncio.sleep(POLL_S)
 

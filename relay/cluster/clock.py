@@ -52,7 +52,7 @@ class ClusterClock:
         self._steady_s = steady_s
         self._voters: Collection[int] = ()
         self._readings: dict[int, deque[float]] = {}
-        self._agreed: float | None = None  # the cluster's time minus the monotonic time
+        self._agreed_offset: float | None = None  # the cluster's time minus the monotonic time
         self._disputed = False
 
     def now(self) -> float:
@@ -61,7 +61,7 @@ class ClusterClock:
         The result normally comes from the system clock. If the system clock is far from the cluster's time, the
         cluster's time is returned instead.
         """
-        own, agreed = self.system_s(), self._agreed
+        own, agreed = self.system_s(), self._agreed_offset
         if agreed is None:
             return own
         agreed += self._steady_s()
@@ -72,14 +72,14 @@ class ClusterClock:
 
         Use this method to decide what has expired, so that a wrong clock cannot make anything expire early.
         """
-        return 0.0 if self._agreed is None else self.now()
+        return 0.0 if self._agreed_offset is None else self.now()
 
     def agreed_ms(self) -> int | None:
         """Return the cluster's time in Unix milliseconds, or None if this process has never seen a majority agree.
 
         The result is that of the slowest clock in the agreeing majority, so a majority has already reached this time.
         """
-        return None if self._agreed is None else int((self._agreed + self._steady_s()) * 1000)
+        return None if self._agreed_offset is None else int((self._agreed_offset + self._steady_s()) * 1000)
 
     @property
     def skew_s(self) -> float:
@@ -87,7 +87,7 @@ class ClusterClock:
 
         It is 0 if the two agree, or if the cluster's time is unknown.
         """
-        skew_s = 0.0 if self._agreed is None else self.system_s() - self._steady_s() - self._agreed
+        skew_s = 0.0 if self._agreed_offset is None else self.system_s() - self._steady_s() - self._agreed_offset
         return skew_s if abs(skew_s) > SKEW_S_MAX else 0.0
 
     def is_from_system_clock(self, at_ms: int) -> bool:
@@ -99,15 +99,15 @@ class ClusterClock:
         """The current reading of the system clock, as a string for the ``features`` list of the link handshake."""
         return f"clock {max(0, int(self.system_s() * 1000))}"
 
-    def met(self, node: int, features: Iterable[str]) -> None:
+    def handshake_received(self, node: int, features: Iterable[str]) -> None:
         """Record the clock reading among the ``features`` that ``node`` sent in its handshake, if there is one."""
         for each in features:
             if found := _FEATURE.fullmatch(each):
                 self._readings.pop(node, None)  # it may have restarted with another clock
-                self.heard(node, int(found[1]))
+                self.reading_received(node, int(found[1]))
                 self.compare(self._voters)
 
-    def heard(self, node: int, now_ms: int) -> None:
+    def reading_received(self, node: int, now_ms: int) -> None:
         """Record a clock reading that has just arrived from ``node``."""
         if node not in MEMBERS:  # they never vote, and come and go under new IDs
             self._readings.setdefault(node, deque(maxlen=READINGS)).append(now_ms / 1000 - self._steady_s())
@@ -124,7 +124,7 @@ class ClusterClock:
         agreeing = [low for high, low in spans if high - low <= SKEW_S_MAX]
         self._disputed = not agreeing and len(offsets) >= majority
         if agreeing:
-            self._agreed = agreeing[0]
+            self._agreed_offset = agreeing[0]
 
     def problems(self) -> Iterator[Problem]:
         """Yield the current problem with the clocks, if there is one."""
@@ -139,5 +139,5 @@ class ClusterClock:
             yield Problem(
                 "clock",
                 f"no majority of the voters' clocks agrees within {SKEW_S_MAX:g} s; synchronize them with NTP",
-                unready=self._agreed is None,
+                unready=self._agreed_offset is None,
             )

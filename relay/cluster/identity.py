@@ -57,7 +57,7 @@ class NodeIdentity:
     incarnation: bytes
     founders: tuple[int, ...] = ()
     used: bool = False
-    known: dict[int, bytes] = attrs.field(factory=dict)
+    peer_incarnations: dict[int, bytes] = attrs.field(factory=dict)
     level: int = 0
 
     @property
@@ -67,35 +67,35 @@ class NodeIdentity:
 
     def refusal(self, node: int, incarnation: bytes) -> str:
         """Return the reason to refuse a node with this ID and incarnation, or '' to accept it."""
-        known = self.known.get(node)
+        known = self.peer_incarnations.get(node)
         if known is not None and known != incarnation:
             before, now = known.hex()[:8], incarnation.hex()[:8]
             return (
                 f"node {node} came back with another data directory ({now}…, known {before}…): remove it from the "
                 "cluster, and add it as a learner under a new id"
             )
-        if known is None and len(self.known) >= KNOWN_MAX:
+        if known is None and len(self.peer_incarnations) >= KNOWN_MAX:
             return f"node {node} is new, but the limit of {KNOWN_MAX} known nodes has been reached"
         return ""
 
-    def meet(self, node: int, incarnation: bytes) -> None:
+    def record_peer(self, node: int, incarnation: bytes) -> None:
         """Record the incarnation of a node after a handshake."""
-        if self.known.get(node) != incarnation:
-            self.known[node] = incarnation
+        if self.peer_incarnations.get(node) != incarnation:
+            self.peer_incarnations[node] = incarnation
             self.save()
 
-    def found(self, founders: Iterable[int]) -> None:
+    def record_founders(self, founders: Iterable[int]) -> None:
         """Record the founding voters, when the cluster is bootstrapped or this node joins it."""
         self.founders = tuple(sorted(founders))
         self.save()
 
-    def use(self) -> None:
+    def mark_used(self) -> None:
         """Record that the log is in use."""
         if not self.used:
             self.used = True
             self.save()
 
-    def use_level(self, level: int) -> None:
+    def record_level(self, level: int) -> None:
         """Record the cluster's feature level."""
         if level > self.level:
             self.level = level
@@ -110,7 +110,7 @@ class NodeIdentity:
             "incarnation": self.incarnation.hex(),
             "founders": list(self.founders),
             "used": self.used,
-            "known": {str(node): known.hex() for node, known in sorted(self.known.items())},
+            "known": {str(node): known.hex() for node, known in sorted(self.peer_incarnations.items())},
             "level": self.level,
         }
         atomic_write(self.path, json.dumps(content, indent=1).encode() + b"\n")
@@ -135,7 +135,7 @@ def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callab
         raise ConfigError(f"{error.filename or path}: {error.strerror or error}") from None
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from None
-    found = _parsed(path, content)
+    found = _parse(path, content)
     if found.cluster != cluster:
         raise ConfigError(
             f"cluster.name: {directory} belongs to cluster {found.cluster!r}, but the configuration says {cluster!r}"
@@ -150,7 +150,7 @@ def load_identity(directory: Path, cluster: str, node: int, random_bytes: Callab
     return found
 
 
-def _parsed(path: Path, content: Any) -> NodeIdentity:
+def _parse(path: Path, content: Any) -> NodeIdentity:
     try:
         if content["version"] not in range(VERSION_MIN, VERSION + 1):
             raise ConfigError(f"{path}: version {content['version']}, this relay reads {VERSION}")

@@ -13,7 +13,7 @@ from twisted.internet.task import LoopingCall
 
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import (
-    ANYBODY,
+    ANY_NODE,
     MESSAGES,
     NONCE_BYTES,
     REFUSED_CLUSTER,
@@ -65,7 +65,7 @@ class Mesh:
         limits = PeerFinderOptions(nodes_max=nodes_max, direct_max=direct_max or nodes_max + 1, forget_s=forget_s)
         self.finder = PeerFinder(node, self.links, random, limits)
         self._port = 0
-        self._poller = LoopingCall(self.finder.look)
+        self._poller = LoopingCall(self.finder.poll)
         self._poller.clock = reactor
 
     def start(self, port: int) -> None:
@@ -74,7 +74,7 @@ class Mesh:
         self.links.start()
         self._poller.start(POLL_INTERVAL_S, now=False)
         for registry in self._registries:
-            registry.start(port, self.finder.found)
+            registry.start(port, self.finder.add_addresses)
 
     def stop(self) -> None:
         """End all links."""
@@ -95,7 +95,7 @@ class Mesh:
     def _check(self, hello: Hello) -> tuple[int, str] | None:
         if hello.purpose != MESSAGES or hello.cluster != self._name:
             return REFUSED_CLUSTER, f"node {hello.node} belongs to {hello.cluster!r}, not to the mesh {self._name!r}"
-        if hello.to not in (self.node, ANYBODY):
+        if hello.to not in (self.node, ANY_NODE):
             return REFUSED_NODE, f"node {hello.node} wants node {hello.to}, this is node {self.node}"
         dialers = self.links.dialers
         if hello.node not in dialers and hello.node != self.node and len(dialers) >= self._nodes_max:

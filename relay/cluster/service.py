@@ -30,7 +30,7 @@ from relay.cluster.feature_level import FEATURE, LEVEL_1, FeatureLevel, level_of
 from relay.cluster.identity import NodeIdentity
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import (
-    ANYBODY,
+    ANY_NODE,
     MESSAGES,
     NONCE_BYTES,
     RAFT,
@@ -133,7 +133,7 @@ class ClusterService(Service):
         self.founders = tuple(sorted(peer.node for peer in config.peers if peer.voter))
         self.clock = clock or ClusterClock(identity.node, time.time, time.monotonic)
         self.clock.compare(self.founders)
-        self.kept = kept
+        self.storage = kept
         self._machines = machines
         self._reactor = reactor
         self._random_bytes = random_bytes
@@ -144,7 +144,7 @@ class ClusterService(Service):
         self._on_started = on_started
         self.features = [FEATURE]
         """The optional features that this node announces in the link handshake."""
-        self.met: dict[int, tuple[str, ...]] = {}
+        self.peer_features: dict[int, tuple[str, ...]] = {}
         """The features announced by each node that has completed a handshake with this process.
 
         Non-voting members that join dynamically are left out. They never return under the same ID, so their entries
@@ -155,9 +155,11 @@ class ClusterService(Service):
         self._registries = registries
         self._secret = read_token(str(config.token))[1] if config.token else str(config.secret).encode()
         self.transport = self._links(RAFT, link_options(config))
-        links = LinkOptions(frame_bytes_max=messages.link_frame_bytes_max, lane_bytes_max=(messages.room,) * LANES)
+        links = LinkOptions(
+            frame_bytes_max=messages.link_frame_bytes_max, lane_bytes_max=(messages.send_buffer_bytes,) * LANES
+        )
         self.message_links = self._links(MESSAGES, links)
-        self.transport.also(self.message_links)
+        self.transport.share_port_with(self.message_links)
         self.dynamic_members = DynamicMembers(
             config, self.transport, self.message_links, self._random.random, self.clock.now, self.refuse
         )
@@ -185,8 +187,8 @@ class ClusterService(Service):
         Service.startService(self)
         identity = self.identity
         try:
-            self._write(mark_log(self.kept.stores, identity.node, identity.number, used=identity.used))
-            identity.use()
+            self._write(mark_log(self.storage.stores, identity.node, identity.number, used=identity.used))
+            identity.mark_used()
             self._listen()
             for peer in self.config.peers:
                 if peer.node != identity.node:
@@ -220,9 +222,9 @@ class ClusterService(Service):
             self.message_links.stop()
             if self._port is not None:
                 self._port.stopListening()
-            self.kept.stop(lambda: stopped.callback(None))
+            self.storage.stop(lambda: stopped.callback(None))
 
-        if self.groups is not None and self.groups.turn.failed is None:
+        if self.groups is not None and self.groups.batcher.failed is None:
             self.groups.retire(end)
         else:
             end()
@@ -251,15 +253,15 @@ class ClusterService(Service):
     def _write(self, writes: list[Any]) -> None:
         """Make ``writes`` durable synchronously. Use this only before the log's threads have started."""
         if writes:
-            self.kept.stores.log.submit(writes)
-            while self.kept.run_once():
+            self.storage.stores.log.submit(writes)
+            while self.storage.run_once():
                 pass
 
     def _begin(self) -> None:
         """Start the Raft groups."""
-        stores, identity = self.kept.stores, self.identity
+        stores, identity = self.storage.stores, self.identity
         if not identity.founders:
-            identity.found(self.founders)
+            identity.record_founders(self.founders)
         # Use the stored founders: the configuration may have changed, and a node that joined must never bootstrap.
         founders = identity.founders if identity.node in identity.founders else ()
         for number in self._machines:
@@ -275,7 +277,7 @@ class ClusterService(Service):
             on_fatal=self._on_fatal,
             level=self.level,
         )
-        groups.inbound.on_clock = self.clock.heard
+        groups.inbound.on_clock = self.clock.reading_received
         for number, machine in self._machines.items():
             groups.add(number, machine, voters=self.founders)
         self.groups = groups
@@ -284,9 +286,9 @@ class ClusterService(Service):
         self._poller.clock = self._reactor
         polling = self._poller.start(MEMBERS_POLL_S)  # the first call runs before anything is applied
         polling.addErrback(lambda failure: log.failure("checking the members and their clocks failed", failure))
-        self.kept.start()
+        self.storage.start()
         groups.start()
-        self.transport.use(groups)
+        self.transport.set_receiver(groups)
         self.dynamic_members.begin(groups)
         log.info(
             "node {node} of cluster {name} takes part in {count} groups",
@@ -296,10 +298,10 @@ class ClusterService(Service):
             self._on_started(groups)
 
     def _poll(self, groups: MultiRaft, removed: RemovedNodes) -> None:
-        removed.look()
+        removed.poll()
         self._compare_clocks()
         if self.level.allows(LEVEL_1):
-            groups.turn.out.send_clock(max(0, int(self.clock.system_s() * 1000)))
+            groups.batcher.outbound.send_clock(max(0, int(self.clock.system_s() * 1000)))
 
     def _compare_clocks(self) -> None:
         voters = () if self.groups is None else self.groups.groups[FIRST].status().voters
@@ -319,7 +321,7 @@ class ClusterService(Service):
 
     def _level_raised(self) -> None:
         """Record the new level, and end the links with nodes that do not support it."""
-        self.identity.use_level(self.level.active)
+        self.identity.record_level(self.level.active)
         self._compare_clocks()  # a node that has just joined now knows the voters
         log.info("the cluster now uses feature level {active}; older nodes cannot join", active=self.level.active)
         dialled = [each.link for links in (self.transport, self.message_links) for each in links.dialers.values()]
@@ -353,7 +355,7 @@ class ClusterService(Service):
         identity = self.identity
         if hello.cluster != identity.cluster:
             return REFUSED_CLUSTER, f"node {hello.node} is in cluster {hello.cluster!r}, not {identity.cluster!r}"
-        if hello.to not in (identity.node, ANYBODY) or hello.node == identity.node:
+        if hello.to not in (identity.node, ANY_NODE) or hello.node == identity.node:
             return REFUSED_NODE, f"node {hello.node} wants node {hello.to}, this is node {identity.node}"
         if not self.config.alone and (outdated := self.level.refusal(hello)):
             return REFUSED_VERSION, outdated
@@ -362,19 +364,23 @@ class ClusterService(Service):
         return (REFUSED_INCARNATION, reason) if reason else refused
 
     def _handshake_done(self, hello: Hello) -> None:
-        self.clock.met(hello.node, hello.features)
+        self.clock.handshake_received(hello.node, hello.features)
         if hello.node in MEMBERS:
-            self.dynamic_members.met(hello)
+            self.dynamic_members.hello_received(hello)
             return  # a member never returns with the same ID
-        self.identity.meet(hello.node, hello.incarnation)
-        self.met[hello.node] = hello.features
+        self.identity.record_peer(hello.node, hello.incarnation)
+        self.peer_features[hello.node] = hello.features
         if self.groups is None and hello.founders and hello.founders != self.founders:
             self.refuse(
-                f"cluster.peers: the cluster was founded by the voters {_listed(hello.founders)}, the file says "
-                f"{_listed(self.founders)}; a node that joins later has voter: false"
+                f"cluster.peers: the cluster was founded by the voters {_join(hello.founders)}, the file says "
+                f"{_join(self.founders)}; a node that joins later has voter: false"
             )
             return
-        if self.groups is None and self.running and self.met.keys() >= set(self.founders) - {self.identity.node}:
+        if (
+            self.groups is None
+            and self.running
+            and self.peer_features.keys() >= set(self.founders) - {self.identity.node}
+        ):
             try:
                 self._begin()
             except RelayError as error:
@@ -382,9 +388,9 @@ class ClusterService(Service):
 
     def _refused(self, node: int, error: LinkRefused) -> None:
         """Shut down if a peer has proved that this node's data directory was replaced."""
-        if error.theirs and error.sure and error.refusal == REFUSED_INCARNATION:
+        if error.by_peer and error.trusted and error.refusal == REFUSED_INCARNATION:
             self.refuse(f"node {node} refuses this node: {error}")
 
 
-def _listed(nodes: Iterable[int]) -> str:
+def _join(nodes: Iterable[int]) -> str:
     return ", ".join(map(str, nodes))

@@ -60,8 +60,8 @@ class AdminService(NodeService):
         dispatcher, hub, requester = core.dispatcher, core.hub, RouterRequester(core.hub)
         self._core = core
         member = _member(node)
-        workers = node.place is not None
-        first = 0 if node.place is None else node.place.node or 1
+        workers = node.worker is not None
+        first = 0 if node.worker is None else node.worker.node or 1
         self._fanout = FanoutCoordinator(
             hub, config.api, lambda: () if member is None else member.members(), first,
             lambda: 0 if member is None else member.leader(), config.cluster is not None,
@@ -83,7 +83,7 @@ class AdminService(NodeService):
         TokenOperations(dispatcher, lambda: node.config.auth.jwt, authenticators.of_token, hub.wall)
         self._traces = TraceOperations(dispatcher, hub, config.api, self._fanout)
         ConfigOperations(dispatcher, lambda: settings(node.config), node.file, lambda: node.config.auth.jwt)
-        self.log_buffer = LogBuffer(config.api.log_lines_max, self._admits)
+        self.log_buffer = LogBuffer(config.api.log_lines_max, self._passes_level_filter)
         self._levels = node.levels
         LoggerOperations(dispatcher, node.levels, node.reactor, hub.wall)
         DrainOperations(dispatcher, gate)
@@ -95,7 +95,7 @@ class AdminService(NodeService):
             lambda: {name: (each.listener, each.open) for name, each in listeners.items()},
             lambda: node.draining or gate.draining.on, refusals, self.log_buffer,
         )  # fmt: skip
-        self._figures = operations.figures
+        self._time_series = operations.time_series
         add_procedures(core.application, dispatcher, authenticators.api_keys)
         hub.provide(core.application.providers())
         self._install_guard(config)
@@ -106,10 +106,10 @@ class AdminService(NodeService):
         self.api = RestApi(dispatcher, keys, config.api.request_bytes_max)
         self.centrifugo = CentrifugoApi(dispatcher, keys, config.api.request_bytes_max, hub.wall)
         of_workers = None
-        if node.place is not None:
+        if node.worker is not None:
             from relay.node.workers import metrics
 
-            of_workers = metrics.MetricsAggregator(node, lambda: self.metrics.families()).all
+            of_workers = metrics.MetricsAggregator(node, lambda: self.metrics.families()).collect_all
         self.metrics = MetricsEndpoint(gate, self._listener_counts, node[StorageService].stores.figures, of_workers)
         for collector in node.collectors():
             self.metrics.add(collector)
@@ -130,7 +130,7 @@ class AdminService(NodeService):
     def tick(self, now_s: float) -> None:
         """Sample the statistics that the console shows, and remove expired log level overrides."""
         self._levels.expire(now_s)
-        self._figures.take()
+        self._time_series.record()
         for sampler in self._samplers:
             sampler.tick(now_s)
 
@@ -139,7 +139,7 @@ class AdminService(NodeService):
             PREFIX, asks_anonymous(config.auth, not external_credential_setting(config))
         )
 
-    def _admits(self, event: LogEvent) -> bool:
+    def _passes_level_filter(self, event: LogEvent) -> bool:
         return self._levels(event) is not PredicateResult.no
 
     def _listener_counts(self) -> Iterable[tuple[str, dict[str, int]]]:
@@ -172,7 +172,7 @@ def _member(node: NodeServices) -> ClusterBackend | None:
         from relay.node.cluster.mesh import MeshService
 
         return node[MeshService].member
-    if node.place is not None:
+    if node.worker is not None:
         from relay.node.workers.links import WorkerLinkService
 
         return node[WorkerLinkService].member

@@ -52,7 +52,7 @@ def service_classes(config: Config, place: WorkerIdentity | None = None) -> Iter
         yield RedisService
     yield AuthService
     yield WebhookService
-    yield from _with_others(config, place)
+    yield from _networking_services(config, place)
     yield HandlerService
     yield DirectPathService
     yield ProxyService
@@ -89,7 +89,7 @@ def service_classes(config: Config, place: WorkerIdentity | None = None) -> Iter
         yield WorkerSupervisor
 
 
-def _with_others(config: Config, place: WorkerIdentity | None) -> Iterator[type[NodeService]]:
+def _networking_services(config: Config, place: WorkerIdentity | None) -> Iterator[type[NodeService]]:
     """Yield the services that connect this process to other workers, nodes and external systems."""
     if config.registry is not None:
         from relay.node.bridges.registry import RegistryService

@@ -47,7 +47,7 @@ class AuthService(NodeService):
         self.revocations = Revocations(Path(config.data), node[CoreService].hub.wall, in_thread, node.owns_data)
         self.api_keys = ApiKeySessions(config.api)
         self._users = users_in_redis(node)
-        self._authentication = self._made(config)
+        self._authentication = self._build_chain(config)
         self._realms = _realms(config)
         self._warn_about_plugins(config)
         node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._authentication.review(identity)
@@ -85,7 +85,7 @@ class AuthService(NodeService):
     def reconfigure(self, config: Config) -> None:
         """Switch to the new authenticators and default realms, and recheck the permissions of all open sessions."""
         self._authorize(config)
-        made = self._made(config)
+        made = self._build_chain(config)
         self._authentication.stop()
         self._authentication = made
         self.api_keys.configure(config.api)
@@ -113,7 +113,7 @@ class AuthService(NodeService):
             core = self._node[CoreService]
             install_authorizer(core.hub, core.router)
 
-    def _made(self, config: Config) -> AuthenticatorChain:
+    def _build_chain(self, config: Config) -> AuthenticatorChain:
         core = self._node[CoreService]
         plugins = (
             core.plugins

@@ -69,8 +69,8 @@ class CoreService(NodeService):
         self._agent: IAgent | None = None
         self._due: float | None = None
         self._heap = HeapTrimmer(trimmer())
-        self._keeps_data = node.owns_data
-        self._shared_bytes_max = 0 if node.place is None else WHOLE_MAX
+        self._owns_data = node.owns_data
+        self._shared_bytes_max = 0 if node.worker is None else WHOLE_MAX
         self.node_id = node_id(Path(config.data))
         self.plugins = load_plugins(config.handlers)
         self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins)
@@ -79,17 +79,17 @@ class CoreService(NodeService):
         self.cluster_clock = None if section is None else ClusterClock(section.node, time.time, awake_or_asleep)
         wall = time.time if self.cluster_clock is None else self.cluster_clock.now
         hub = self.hub = Hub(config, reactor, self.flusher, self.hooks, wall, node.collaborators)
-        worker = 0 if node.place is None else node.place.number
+        worker = 0 if node.worker is None else node.worker.number
         owner = bytes.fromhex(self.node_id) + worker.to_bytes(1, "big") + os.urandom(INCARNATION_BYTES)
         prefix = self.prefix = base64.urlsafe_b64encode(owner).decode()
         start = prefix
-        if node.place is not None:
-            start = node.place.start = node.place.start or prefix
+        if node.worker is not None:
+            start = node.worker.start = node.worker.start or prefix
         lasting = start if config.store.kind == "memory" else self.node_id
-        apart = node.place is not None
+        apart = node.worker is not None
         if is_replicated(config):
             lasting, start, apart = "", "", True  # the same on all nodes
-        shared, seen = _shared(node)
+        shared, seen = _shared_stores(node)
 
         def histories(behind: FrameSequencer) -> HistoryManager:
             return HistoryManager(hub, behind, _memory(node), _durable(node), lasting, start, lambda: shared, apart)
@@ -98,7 +98,7 @@ class CoreService(NodeService):
         self.router = Router(hub, random.random, histories, seen)
         self.sessions = SessionManager(hub, self.router, self.node_id, prefix, os.urandom)
         self.dispatcher = AdminDispatcher(reactor)
-        self.access = NodeApi(hub, self.router, self.sessions, self.dispatcher.ask)
+        self.access = NodeApi(hub, self.router, self.sessions, self.dispatcher.execute_by_name)
         self.application = Application(self.access, config.handlers, reactor, hub.metrics)
         self.application.use(self.plugins)
         hub.provide(self.application.providers(), self.application.unknown())
@@ -133,7 +133,7 @@ class CoreService(NodeService):
         super().startService()
         self.hub.start()
         self.hub.clock_watch.start()
-        if self._keeps_data:
+        if self._owns_data:
             self.router.queues.open(self._queues(), self.router.queues.schedules.start)
         if self._storage.last_values is not None and self.router.last_values.store is None:
             self.router.last_values.load(self._storage.last_values, self._shared_bytes_max)
@@ -165,7 +165,7 @@ class CoreService(NodeService):
         self._due = now_s + TICK_S
         self.flusher.sweep(now_s)
         self.router.last_values.sweep()
-        self._heap.look(now_s)
+        self._heap.poll(now_s)
         if self.hooks.tick is not None:
             self.hooks.tick(now_s)
 
@@ -185,7 +185,7 @@ def _memory(node: NodeServices) -> Callable[[], IHistory]:
         from relay.node.cluster.service import ClusterNodeService
 
         return lambda: node[ClusterNodeService].memory()
-    if node.place is None:
+    if node.worker is None:
         return lambda: node[StorageService].stores.history_memory
     from relay.node.workers.shared_state import SharedStateService
 
@@ -197,7 +197,7 @@ def _durable(node: NodeServices) -> Callable[[], IHistory]:
 
     The lookup is deferred because the cluster service is created after this one.
     """
-    if node.place is not None and not _is_member(node):
+    if node.worker is not None and not _is_member(node):
         from relay.node.workers.shared_state import SharedStateService
 
         return lambda: node[SharedStateService].history("durable")
@@ -231,7 +231,7 @@ def _memory_bytes_most() -> int:
     return max(peak_resident_bytes(), _memory_bytes())  # the kernel updates the peak less often
 
 
-def _shared(node: NodeServices) -> tuple[IHistory | None, IPresence | None]:
+def _shared_stores(node: NodeServices) -> tuple[IHistory | None, IPresence | None]:
     """Return the Redis history store (if one is configured) and the store that records when users were last seen."""
     if node.config.redis is None:
         return None, node[StorageService].presence

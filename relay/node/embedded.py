@@ -25,7 +25,7 @@ from relay.http.site import Route, refusing
 from relay.node.admin import AdminService
 from relay.node.assembly import service_classes
 from relay.node.checks.config import check, problems
-from relay.node.checks.preflight import moved
+from relay.node.checks.preflight import with_port_overrides
 from relay.node.listeners import ListenersService
 from relay.node.process.logs import LogLevelFilter
 from relay.node.service import TICK_S, NodeServices
@@ -208,9 +208,9 @@ class RelayService(MultiService):
     def _plugin_failed(self) -> None:
         """Stop the node after a plugin has failed to start. That plugin might be the one that checks permissions."""
         self._failed = True
-        self.reactor.callLater(0, self._stop_at_once)
+        self.reactor.callLater(0, self._stop_immediately)
 
-    def _stop_at_once(self) -> None:
+    def _stop_immediately(self) -> None:
         # An orderly stop would accept new clients for another ``timing.unready_s``.
         self._build()[ListenersService].stop_accepting()
         self.stopService()
@@ -228,7 +228,7 @@ class RelayService(MultiService):
         """
         parts = self._build()
         found, messages, places, source = review(self.path, os.environ, sent)
-        config = parts[ListenersService].run_time.switched.over(moved(found, self._ports))
+        config = parts[ListenersService].run_time.overrides.apply_to(with_port_overrides(found, self._ports))
         messages += [
             sourced(each, source) for each in problems(config) if not any(follows(each, place) for place in places)
         ]
@@ -250,7 +250,7 @@ class RelayService(MultiService):
         # These settings keep their current values until a restart.
         config = msgspec.structs.replace(config, data=before.data, reactor=before.reactor)
         parts.reconfigure(config)
-        parts[ListenersService].run_time.switched.keep(whole)
+        parts[ListenersService].run_time.overrides.prune(whole)
         self.config = config
         log.info("applied the changed configuration: {live}", live=", ".join(live) or "no changes")
         if restart:
@@ -263,7 +263,7 @@ class RelayService(MultiService):
         The first is what the file contains. The second also reflects the listeners that were started or stopped at run
         time.
         """
-        whole = moved(load(self.path, os.environ), self._ports)
-        config = parts[ListenersService].run_time.switched.over(whole)
+        whole = with_port_overrides(load(self.path, os.environ), self._ports)
+        config = parts[ListenersService].run_time.overrides.apply_to(whole)
         check(config)
         return whole, config

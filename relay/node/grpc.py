@@ -27,16 +27,16 @@ class LazyGrpcService:
     def __init__(self, node: NodeServices, cable: Callable[[], CableContext]) -> None:
         self._node = node
         self._cable = cable
-        self._made: Deferred[GrpcMethods] | None = None
+        self._methods: Deferred[GrpcMethods] | None = None
 
     def __call__(self) -> Deferred[GrpcMethods]:
         """Return a Deferred that fires with the methods once they are built."""
-        if self._made is None:
+        if self._methods is None:
             # Build in a thread: it takes a tenth of a second, during which the reactor would serve no clients.
             reactor = self._node.reactor
-            self._made = deferToThreadPool(reactor, reactor.getThreadPool(), self._make)
+            self._methods = deferToThreadPool(reactor, reactor.getThreadPool(), self._make)
         found: Deferred[GrpcMethods] = Deferred()
-        self._made.addCallbacks(partial(_hand_on, found.callback), partial(_hand_on, found.errback))
+        self._methods.addCallbacks(partial(_pass_result, found.callback), partial(_pass_result, found.errback))
         return found
 
     def _make(self) -> GrpcMethods:
@@ -45,11 +45,11 @@ class LazyGrpcService:
 
         node, core = self._node, self._node[CoreService]
         keys, limit = node[AdminService].api.keys, node.config.api.request_bytes_max
-        cable = dict.fromkeys(grpc.PATHS, partial(grpc.answer, self._cable()))
+        cable = dict.fromkeys(grpc.PATHS, partial(grpc.handle_request, self._cable()))
         return GrpcAdminService(core.dispatcher, keys, limit, node[HealthService].ready, core.hub.wheel, cable)
 
 
-def _hand_on(tell: Callable[[T], None], result: T) -> T:
+def _pass_result(tell: Callable[[T], None], result: T) -> T:
     """Pass ``result`` to a callback, and return it for the next one in the chain."""
     tell(result)
     return result

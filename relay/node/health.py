@@ -47,7 +47,7 @@ class HealthService(NodeService):
         self._since: dict[str, float] = {}  # when each current kind of problem was first seen
         self._disconnected = False
         self._workers = None
-        if node.place is not None:
+        if node.worker is not None:
             from relay.node.workers.health import WorkerHealthService
 
             self._workers = node[WorkerHealthService]
@@ -55,14 +55,14 @@ class HealthService(NodeService):
 
     def current(self) -> list[Problem]:
         """Return the node's problems. The problems that make the node unready come first."""
-        found = [*self._node.problems(), *(() if self._workers is None else self._workers.of_others())]
+        found = [*self._node.problems(), *(() if self._workers is None else self._workers.other_workers_problems())]
         return sorted(dict.fromkeys(found), key=lambda each: not each.unready)
 
     def state(self, exclude: Collection[str] = ()) -> str:
         """Return ``ready``, ``draining``, ``starting`` or ``unready``, ignoring the kinds of problem in ``exclude``."""
         if self._node.draining or self._admission.draining.on or self._node.config.offline:
             return "draining"
-        place, remote_nodes = self._node.place, self._hub.remote_nodes
+        place, remote_nodes = self._node.worker, self._hub.remote_nodes
         if (place is not None and not place.complete) or (remote_nodes is not None and not remote_nodes.meeting.over):
             return "starting"
         return "unready" if any(each.unready and each.kind not in exclude for each in self.current()) else READY
@@ -93,10 +93,10 @@ class HealthService(NodeService):
         for kind, problem in found.items():
             if kind not in self._since:
                 self._since[kind] = now_s
-                self._appeared(problem)
+                self._problem_started(problem)
         for kind in self._since.keys() - found.keys():
             del self._since[kind]
-            self._ended(kind)
+            self._problem_ended(kind)
         cluster = self._node.config.cluster
         after_s = 0.0 if cluster is None else cluster.disconnect_after_s
         if after_s and not self._disconnected and now_s - self._since.get("majority", now_s) >= after_s:
@@ -105,13 +105,13 @@ class HealthService(NodeService):
             # storage.
             self._admission.draining.disconnect_clients(DISCONNECT_OVER_S, NO_MAJORITY)
 
-    def _appeared(self, problem: Problem) -> None:
+    def _problem_started(self, problem: Problem) -> None:
         if self._node.owns_data:
             log.warn("problem ({kind}): {message}", kind=problem.kind, message=problem.message)
         if problem.kind == "removed" and not self._node.draining:
             self._admission.draining.start(DISCONNECT_OVER_S)
 
-    def _ended(self, kind: str) -> None:
+    def _problem_ended(self, kind: str) -> None:
         if self._node.owns_data:
             log.info("problem ({kind}) has ended", kind=kind)
         if kind == "removed":  # The node was added back.

@@ -69,28 +69,28 @@ class KnownKeys(MutableMapping[str, str]):
     def __init__(self, file: Path) -> None:
         self._file = file
         try:
-            self._known: dict[str, str] = json.loads(file.read_text()) if file.exists() else {}
+            self._keys: dict[str, str] = json.loads(file.read_text()) if file.exists() else {}
         except OSError as error:
             raise ConfigError(f"{file}: {error.strerror or error}") from None
         except ValueError:
             raise ConfigError(f"{file}: expected a JSON object of addresses and fingerprints") from None
-        if not isinstance(self._known, dict):
+        if not isinstance(self._keys, dict):
             raise ConfigError(f"{file}: expected a JSON object of addresses and fingerprints")
 
     def __getitem__(self, address: str) -> str:
-        return self._known[address]
+        return self._keys[address]
 
     def __setitem__(self, address: str, fingerprint: str) -> None:
-        self._write({**self._known, address: fingerprint})
+        self._write({**self._keys, address: fingerprint})
 
     def __delitem__(self, address: str) -> None:
-        self._write({known: each for known, each in self._known.items() if known != address})
+        self._write({known: each for known, each in self._keys.items() if known != address})
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._known)
+        return iter(self._keys)
 
     def __len__(self) -> int:
-        return len(self._known)
+        return len(self._keys)
 
     def _write(self, known: dict[str, str]) -> None:
         try:
@@ -98,4 +98,4 @@ class KnownKeys(MutableMapping[str, str]):
             atomic_write(self._file, json.dumps(known, indent=1).encode() + b"\n")
         except OSError as error:
             raise ConfigError(f"{error.filename or self._file}: {error.strerror or error}") from None
-        self._known = known
+        self._keys = known

@@ -65,7 +65,7 @@ class ListenerOverrides:
         self.started: dict[str, Listener] = {}
         self.stopped: dict[str, Listener] = {}
 
-    def over(self, config: Config) -> Config:
+    def apply_to(self, config: Config) -> Config:
         """Return ``config`` with the started listeners added and the stopped ones removed."""
         known = {each.label for each in config.listeners}
         standby = _standby(config)
@@ -75,7 +75,7 @@ class ListenerOverrides:
             config, listeners=tuple(each for each in listeners if each.label not in self.stopped)
         )
 
-    def keep(self, config: Config) -> None:
+    def prune(self, config: Config) -> None:
         """Drop the overrides that a newly loaded configuration file, ``config``, has made obsolete."""
         known = {each.label: each for each in config.listeners}
         for label in known.keys() & self.started.keys():
@@ -99,39 +99,39 @@ class ListenerControl:
         self._listeners = listeners
         self._leaving: dict[str, ListenerContext] = {}
         """The contexts of stopped listeners that still have connections."""
-        self.switched = ListenerOverrides()
-        self._others: Callable[[tuple[str, float]], object] = _ignore
-        if node.place is not None:
+        self.overrides = ListenerOverrides()
+        self._notify_workers: Callable[[tuple[str, float]], object] = _ignore
+        if node.worker is not None:
             from relay.node.workers.links import WorkerLinkService
 
             work = node[WorkerLinkService].work
-            work.register("send away", tuple[str, float], lambda worker, what, answer: self._send_away(*what))
-            self._others = partial(work.notify_all, node.place.count, "send away")
+            work.register("send away", tuple[str, float], lambda worker, what, answer: self._disconnect_clients(*what))
+            self._notify_workers = partial(work.notify_all, node.worker.count, "send away")
 
-    def known(self) -> dict[str, Listener]:
+    def all_listeners(self) -> dict[str, Listener]:
         """Return all listeners by label, including the stopped ones and those on standby."""
         config = self._node.config
-        found = self.switched.stopped | {each.label: each for each in config.listeners}
+        found = self.overrides.stopped | {each.label: each for each in config.listeners}
         return found | {label: each for label, each in _standby(config).items() if label not in found}
 
     def states(self) -> Iterator[ListenerState]:
         """Yield the state of each listener, starting with the configured ones."""
-        found = self.known()
-        for label in sorted(found, key=lambda label: label in self.switched.started):
+        found = self.all_listeners()
+        for label in sorted(found, key=lambda label: label in self.overrides.started):
             yield self._state(label, found[label])
 
     def start(self, name: str, settings: object) -> ListenerState:
         """Start the known listener ``name``, or a new one if ``settings`` is given."""
-        config, switched = self._node.config, self.switched
+        config, switched = self._node.config, self.overrides
         known = {each.label: each for each in config.listeners}
         there: Listener | None
         if settings is None:
-            there, listener = switched.stopped.get(name) or known.get(name), self.known().get(name)
+            there, listener = switched.stopped.get(name) or known.get(name), self.all_listeners().get(name)
             if listener is None:
-                names = set(self.known())
+                names = set(self.all_listeners())
                 raise NotFound(f"there is no listener {name!r}{nearest(name, names)}; a new one needs `settings`")
         else:
-            listener = self._declared(name, settings)
+            listener = self._parse_listener(name, settings)
             there = known.get(listener.label)
             if _standby(config).get(listener.label, listener) != listener:
                 raise Conflict(f"a standby listener {listener.label} already exists; choose another name")
@@ -166,10 +166,10 @@ class ListenerControl:
 
     async def stop(self, name: str, over_s: float) -> ListenerState:
         """Stop a listener and disconnect its clients gradually over ``over_s`` seconds."""
-        config, switched = self._node.config, self.switched
+        config, switched = self._node.config, self.overrides
         listener = next((each for each in config.listeners if each.label == name), None)
         if listener is None:
-            if (closed := self.known().get(name)) is not None:
+            if (closed := self.all_listeners().get(name)) is not None:
                 return self._state(name, closed)
             names = [each.label for each in config.listeners]
             raise NotFound(f"there is no listener {name!r}{nearest(name, names)}")
@@ -188,18 +188,18 @@ class ListenerControl:
                 listener_context.http.stop()
             if listener_context.grpc is not None:
                 listener_context.grpc.stop()
-            self._others((name, over_s))
+            self._notify_workers((name, over_s))
             # Wait briefly, so that the operator gets the response even if connected to this listener.
-            self._node.reactor.callLater(ANSWER_S, self._send_away, name, over_s)
+            self._node.reactor.callLater(ANSWER_S, self._disconnect_clients, name, over_s)
         return self._state(name, listener)
 
-    def _send_away(self, name: str, over_s: float) -> None:
+    def _disconnect_clients(self, name: str, over_s: float) -> None:
         gate = self._node[AdmissionService].gate
         clients = [each for each in gate.connections if each.peer.listener == name]
         text = f"the listener {name} was stopped; connect to another address of the node"
         GradualDisconnect(self._node.reactor, clients, over_s, lambda each, _: gate.disconnect(each, text))
 
-    def _declared(self, name: str, settings: object) -> Listener:
+    def _parse_listener(self, name: str, settings: object) -> Listener:
         file = self._node.file
         folder = os.path.dirname(file.path) if file is not None and file.path is not None else ""
         try:
@@ -222,7 +222,7 @@ class ListenerControl:
         return ListenerState(
             listener=label, address=listener.address, port=0 if service is None else service.port(),
             transport=listener.transport, protocols=listener.protocols, state=state, connections=count,
-            started_by="operator" if label in self.switched.started else "configuration",
+            started_by="operator" if label in self.overrides.started else "configuration",
             error=self._listeners.failed.get(label, ""),
         )  # fmt: skip
 

@@ -73,7 +73,7 @@ class ListenersService(NodeService, MultiService):
         self._health = node[HealthService]
         self._descriptors = FdExhaustionMonitor(node.reactor)
         self.listening: dict[str, ListenerService] = {}
-        self._answers = LazyGrpcService(node, self._cable)
+        self._grpc = LazyGrpcService(node, self._cable)
         self._embedded_site: Site | None = None
         self._majula: MajulaWeb | None = None
         self.failed: dict[str, str] = {}
@@ -85,7 +85,7 @@ class ListenersService(NodeService, MultiService):
 
     def tick(self, now_s: float) -> None:
         """Check whether the process has run out of file descriptors."""
-        self._descriptors.look()
+        self._descriptors.check()
 
     def drain(self) -> Deferred[None]:
         """Stop accepting connections.
@@ -160,7 +160,9 @@ class ListenersService(NodeService, MultiService):
         if "http" in listener.protocols:
             api = []
             if listener.http.events:
-                api += EventsEndpoint(administration.api.keys.listener, problems.of_error, problems.answer).routes()
+                api += EventsEndpoint(
+                    administration.api.keys.listener, problems.from_error, problems.from_http_error
+                ).routes()
             if "centrifuge" in listener.protocols:
                 api += http_transports.routes(core.hub)
                 if listener.http.api:
@@ -169,7 +171,7 @@ class ListenersService(NodeService, MultiService):
                 from relay.node.compat.cable import api as cable
 
                 api += cable.routes(self._cable(), self._health.ready)
-            api += self._of_majula(config, listener)
+            api += self._majula_routes(config, listener)
             api += self._node[FileService].routes()
             if listener.http.files:
                 api += static_directory.routes(listener.http.files)
@@ -177,7 +179,7 @@ class ListenersService(NodeService, MultiService):
         direct = self._node[DirectPathService]
         service = ListenerService(
             listener, self._node.reactor, gate, core.flusher, core.hub.wheel,
-            config.limits, config.timing, config.slow, root, gate.addresses, self._given, self._answers,
+            config.limits, config.timing, config.slow, root, gate.addresses, self._shared_socket, self._grpc,
             demuxes=direct.demuxes, turn=lambda: direct.turn,
         )  # fmt: skip
         if self._majula is not None:
@@ -186,12 +188,12 @@ class ListenersService(NodeService, MultiService):
             service.listener_context.http = self._admin_server(service.listener_context)
         if PROXY in listener.protocols:
             service.listener_context.http = (
-                self._node[ProxyService].make(config).door(service.listener_context, service.contexts)
+                self._node[ProxyService].make(config).create_acceptor(service.listener_context, service.contexts)
             )
-        if self._node.place is not None:
-            from relay.node.workers.datagram_handoff import equip
+        if self._node.worker is not None:
+            from relay.node.workers.datagram_handoff import install_handoff
 
-            equip(service.listener_context, self._node)
+            install_handoff(service.listener_context, self._node)
         if not {"relay", "websocket"}.isdisjoint(listener.protocols) and listener.transport == "stream":
             service.listener_context.tunnel_handshake = self._node[TunnelService].greeting
         service.listener_context.common = self._node[AdmissionService].common
@@ -228,9 +230,9 @@ class ListenersService(NodeService, MultiService):
 
         node = self._node
         keys = node[AdminService].api.keys
-        return CableContext(self._core.dispatcher, keys, node.config, self.run_time.known, users_in_redis(node))
+        return CableContext(self._core.dispatcher, keys, node.config, self.run_time.all_listeners, users_in_redis(node))
 
-    def _of_majula(self, config: Config, listener: Listener) -> list[Route]:
+    def _majula_routes(self, config: Config, listener: Listener) -> list[Route]:
         if OWN_UPGRADES.isdisjoint(listener.protocols):
             return []
         from relay.node.compat.majula.http.routes import MajulaWeb
@@ -238,9 +240,9 @@ class ListenersService(NodeService, MultiService):
         self._majula = self._majula or MajulaWeb(self._node)
         return self._majula.routes(listener, config.api.request_bytes_max)
 
-    def _given(self, listener: Listener) -> socket | None:
+    def _shared_socket(self, listener: Listener) -> socket | None:
         """Return this worker's shared socket for the listener, if there is one."""
-        return None if self._node.place is None else self._node.place.sockets.own(listener)
+        return None if self._node.worker is None else self._node.worker.sockets.local_socket(listener)
 
     def _healthy(self) -> tuple[int, object]:
         return 200, {"status": "ok", "node": self._core.node_id}

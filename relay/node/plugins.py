@@ -43,7 +43,7 @@ def load_plugins(handlers: Handlers) -> list[Any]:
     if handlers.discover:
         drop_ins.__path__ += [each for each in pluginPackagePaths(drop_ins.__name__) if each not in drop_ins.__path__]
         found += sorted(getPlugins(IRelayPlugin, drop_ins), key=lambda each: str(each.name))
-    found += [_named(reference) for reference in handlers.plugins]
+    found += [_load_plugin(reference) for reference in handlers.plugins]
     found = list({id(each): each for each in found}.values())
     names: set[str] = set()
     for plugin in found:
@@ -84,7 +84,7 @@ def attribute_of(reference: str, setting: str) -> Any:
     return found
 
 
-def _named(reference: str) -> Any:
+def _load_plugin(reference: str) -> Any:
     """Return the plugin that ``reference`` names, instantiating it if it is a class."""
     found = attribute_of(reference, "handlers.plugins")
     if not isinstance(found, type):

@@ -27,10 +27,10 @@ class RoomService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         core, gate = node[CoreService], node[AdmissionService].gate
         classes = RoomTypes(attribute_of(each, "rooms.classes") for each in node.config.rooms.classes)
-        self._alone = node.config.cluster is None and node.config.mesh is None and node.config.redis is None
+        self._standalone = node.config.cluster is None and node.config.mesh is None and node.config.redis is None
         self._rooms = RoomManager(
             core.hub, core.access, core.router.channels, classes,
-            lambda: node.draining or (gate.draining.on and not self._alone), os.urandom,
+            lambda: node.draining or (gate.draining.on and not self._standalone), os.urandom,
         )  # fmt: skip
         self.collectors = (RoomCollector(self._rooms.host, classes),)
         core.provide(self._rooms.procedures)
@@ -56,7 +56,7 @@ class RoomService(NodeService):
         self._rooms.stop()
 
     async def _drain(self) -> None:
-        if not self._alone:
+        if not self._standalone:
             await self._rooms.move()
         self._rooms.host.end()
 

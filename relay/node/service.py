@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.parts")
 
-Made = TypeVar("Made", bound="NodeService")
+ServiceT = TypeVar("ServiceT", bound="NodeService")
 
 TICK_S: Final = 1.0
 """The interval between calls to ``NodeService.tick``, in seconds."""
@@ -103,7 +103,7 @@ class NodeServices(MultiService):
     Attributes:
         file: The configuration file, for reloads.
         without_config_file: Whether the node was started without a configuration file.
-        place: This process's worker identity, or None in a single-process node.
+        worker: This process's worker identity, or None in a single-process node.
         levels: The log level filter.
         plugin_failed: Stops the node because a plugin could not start.
     """
@@ -123,49 +123,49 @@ class NodeServices(MultiService):
         self.config = config
         self.reactor = reactor
         self.file = file
-        self.place = place
+        self.worker = place
         self.levels = levels or LogLevelFilter(config.log)
         self.plugin_failed = plugin_failed
         self.without_config_file = without_config_file
         self.owns_data = place is None or not place.number
         """Whether this process owns the data directory, as the only process or the primary worker."""
         self.draining = False
-        self._made: dict[type[NodeService], NodeService] = {}
+        self._by_class: dict[type[NodeService], NodeService] = {}
         for kind in kinds:
-            made = self._made[kind] = kind(self)
+            made = self._by_class[kind] = kind(self)
             made.name = made.name or _default_name(kind)
             made.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
-    def __getitem__(self, kind: type[Made]) -> Made:
+    def __getitem__(self, kind: type[ServiceT]) -> ServiceT:
         """Return the service of class ``kind``. Raise ``KeyError`` if it is absent or has not been created yet."""
-        made = self._made[kind]
+        made = self._by_class[kind]
         assert isinstance(made, kind)
         return made
 
     def collaborators(self) -> HubCollaborators:
         """Ask every service for the objects that it provides to the core's ``Hub``, and return them together."""
         found = HubCollaborators()
-        for each in self._made.values():
+        for each in self._by_class.values():
             found = each.collaborators(found)
         return found
 
     def collectors(self) -> list[Collector]:
         """Return the metrics collectors of the services created so far."""
-        return [collector for each in self._made.values() for collector in each.collectors]
+        return [collector for each in self._by_class.values() for collector in each.collectors]
 
     def problems(self) -> list[Problem]:
         """Return the current problems of this process's running services."""
-        return [problem for each in self._made.values() if each.running for problem in each.problems()]
+        return [problem for each in self._by_class.values() if each.running for problem in each.problems()]
 
     def history_catalogs(self) -> list[IHistoryCatalog]:
         """Return the history stores of this process's running services."""
-        return [catalog for each in self._made.values() if each.running for catalog in each.history_catalogs()]
+        return [catalog for each in self._by_class.values() if each.running for catalog in each.history_catalogs()]
 
     def reconfigure(self, config: Config) -> None:
         """Apply ``config`` to every service. On ``ConfigError``, roll back to the current configuration."""
         done: list[NodeService] = []
         try:
-            for each in self._made.values():
+            for each in self._by_class.values():
                 each.reconfigure(config)
                 done.append(each)
         except ConfigError:
@@ -183,28 +183,28 @@ class NodeServices(MultiService):
         The services that come after ``by`` are reconfigured with it.
         """
         self.config = config
-        made = list(self._made.values())
+        made = list(self._by_class.values())
         for each in made[made.index(by) + 1 :]:
             each.reconfigure(config)
 
     def tick(self, now_s: float) -> None:
         """Run every service's periodic work."""
-        for each in self._made.values():
+        for each in self._by_class.values():
             each.tick(now_s)
 
     def drain(self) -> Deferred[None]:
         """Drain the services in reverse order, and return a Deferred that fires when all have finished."""
         self.draining = True
-        return Deferred.fromCoroutine(self._in_turn("drain"))
+        return Deferred.fromCoroutine(self._call_in_reverse("drain"))
 
     def stopService(self) -> Deferred[None]:
         """Stop the services in reverse order, and return a Deferred that fires when all have stopped."""
         Service.stopService(self)
-        return Deferred.fromCoroutine(self._in_turn("stopService"))
+        return Deferred.fromCoroutine(self._call_in_reverse("stopService"))
 
-    async def _in_turn(self, method: str) -> None:
+    async def _call_in_reverse(self, method: str) -> None:
         """Call ``method`` on each service in reverse order, waiting for each. Log failures and continue."""
-        for each in reversed(self._made.values()):
+        for each in reversed(self._by_class.values()):
             try:
                 waiting = getattr(each, method)()
                 if waiting is not None:

@@ -22,7 +22,7 @@ from twisted.internet.task import deferLater
 from relay import errors
 from relay.admin.fanout.merge import merged, set_origin
 from relay.admin.fanout.merge_pages import join
-from relay.admin.fanout.remote_requests import ask, ask_legacy_node, encode_request
+from relay.admin.fanout.remote_requests import call_legacy_node, encode_request, send_request
 from relay.admin.schema.base import FromNodes, Missing, Operation, Reply, Request
 from relay.wire.internode import ERRANDS, NodeInfo, node_of, worker_of
 
@@ -78,7 +78,7 @@ class FanoutCoordinator:
         """Apply new limits."""
         self._config = config
 
-    def alone(self, operation: Operation[Any, Any], request: Request) -> bool:
+    def is_local(self, operation: Operation[Any, Any], request: Request) -> bool:
         """Return True if this process can handle the request on its own."""
         if operation.nodes == PROCESS:
             return not self._first and not getattr(request, "node", "")
@@ -101,22 +101,22 @@ class FanoutCoordinator:
         """
         own, nodes = self.select_nodes(operation, request)
         pending = FanoutRequest(self._hub, self._config.nodes_timeout_s, operation, caller, handler, own)
-        answers = await pending.ask(nodes, request)
+        answers = await pending.send_all(nodes, request)
         replies = _replies(answers, own)
         reply: Any  # The operation's reply type.
         if operation.pages is None or len(replies) == 1:
             reply = merged(replies)
         else:
             reply = await join(
-                operation.pages, request, answers, pending.ask_again, lambda: deferLater(self._hub.clock, 0)
+                operation.pages, request, answers, pending.send_each, lambda: deferLater(self._hub.clock, 0)
             )
         if isinstance(reply, FromNodes):
             missing = tuple(
                 Missing(node=str(node), why=why) for node, why in _missing(answers).items()
             )  # fmt: skip
             reply = structs.replace(reply, answered=len(set(map(node_of, answers))) - len(missing), missing=missing)
-        settled: ReplyT = reply.settled()
-        return settled
+        finalized: ReplyT = reply.finalized()
+        return finalized
 
     def select_nodes(self, operation: Operation[Any, Any], request: Request) -> tuple[int, dict[int, NodeInfo | None]]:
         """Select the nodes that a request is for.
@@ -173,18 +173,18 @@ class FanoutRequest:
         self._operation = operation
         self._caller = caller
         self._handler = handler
-        self._own = own
+        self._local_node = own
         self._nodes: Mapping[int, NodeInfo | None] = {}
 
-    async def ask(self, nodes: Mapping[int, NodeInfo | None], request: Request) -> Answers:
+    async def send_all(self, nodes: Mapping[int, NodeInfo | None], request: Request) -> Answers:
         """Send ``request`` to all ``nodes`` concurrently and collect their replies.
 
         An error from the local handler is raised, except for ``NotFound``.
         """
         self._nodes = nodes
-        return await self.ask_again(dict.fromkeys(nodes, (request, ())))
+        return await self.send_each(dict.fromkeys(nodes, (request, ())))
 
-    async def ask_again(self, requests: Mapping[int, tuple[Request, tuple[str, ...]]]) -> Answers:
+    async def send_each(self, requests: Mapping[int, tuple[Request, tuple[str, ...]]]) -> Answers:
         """Send a separate request to each node.
 
         ``requests`` maps each node's number to a request and a tuple of row names. If the tuple is not empty, the node
@@ -195,8 +195,8 @@ class FanoutRequest:
         }
         answers: Answers = {}
         try:
-            if self._own in requests:
-                answers[self._own] = await self._run_locally(*requests[self._own])
+            if self._local_node in requests:
+                answers[self._local_node] = await self._run_locally(*requests[self._local_node])
             for node, deferred in waiting.items():
                 answers[node] = await self._decode_reply(node, deferred)
         finally:
@@ -206,22 +206,22 @@ class FanoutRequest:
         return answers
 
     async def _run_locally(self, request: Request, only: tuple[str, ...]) -> Reply | errors.RelayError:
-        caller = attrs.evolve(self._caller, only=only) if only else self._caller
+        caller = attrs.evolve(self._caller, only_rows=only) if only else self._caller
         try:
             found = self._handler(request, caller)
             reply: Reply = found if isinstance(found, self._operation.reply) else await found
         except errors.NotFound as error:
             return error
-        return set_origin(reply, str(node_of(self._own))) if self._own else reply
+        return set_origin(reply, str(node_of(self._local_node))) if self._local_node else reply
 
     def _send(self, other: NodeInfo, request: Request, only: tuple[str, ...]) -> Deferred[Any]:
         operation, caller = self._operation, self._caller
         if not other.bit:
             return fail(errors.Unavailable("this node has no link to it"))
         if ERRANDS not in other.knows:
-            return ask_legacy_node(self._hub, other.bit, operation, request, caller.realm)
+            return call_legacy_node(self._hub, other.bit, operation, request, caller.realm)
         message = encode_request(operation, request, caller, only)
-        return ask(self._hub, other.bit, message, self._timeout_s, not operation.reads)
+        return send_request(self._hub, other.bit, message, self._timeout_s, not operation.reads)
 
     async def _decode_reply(self, node: int, deferred: Deferred[Any]) -> Reply | errors.RelayError:
         try:

@@ -107,11 +107,11 @@ def _series(fold: Callable[[Iterable[Any]], Any]) -> Rule:
     return rule
 
 
-def _least(values: Sequence[Any]) -> Any:
+def _min_nonzero(values: Sequence[Any]) -> Any:
     return min(filter(None, values), default=values[0])
 
 
-def _all(values: Sequence[Any]) -> Any:
+def _concatenate(values: Sequence[Any]) -> Any:
     return tuple(chain.from_iterable(values))
 
 
@@ -133,5 +133,6 @@ def same_rows(kind: type[Reply], name: str) -> bool:
 
 
 _RULES: Final[dict[str, Rule]] = {
-    "first": _first, "sum": _series(sum), "least": _least, "most": _series(max), "all": _all, "rows": _rows,
+    "first": _first, "sum": _series(sum), "least": _min_nonzero, "most": _series(max), "all": _concatenate,
+    "rows": _rows,
 }  # fmt: skip

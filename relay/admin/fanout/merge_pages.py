@@ -37,12 +37,12 @@ limit, the caller gets an empty page and a cursor from which to continue.
 
 Answers = Mapping[int, Reply | RelayError]
 """Replies by node number."""
-Ask = Callable[[Mapping[int, tuple[Any, tuple[str, ...]]]], Awaitable[Answers]]
+FetchPages = Callable[[Mapping[int, tuple[Any, tuple[str, ...]]]], Awaitable[Answers]]
 """A function that sends a request to each of the given nodes, optionally for certain named rows only."""
 
 
 async def join(
-    pages: Pages, request: Any, answers: Answers, ask: Ask, cooperate: Callable[[], Awaitable[object]]
+    pages: Pages, request: Any, answers: Answers, ask: FetchPages, cooperate: Callable[[], Awaitable[object]]
 ) -> Any:
     """Merge the nodes' pages in ``answers`` into one reply that contains at most one page of sorted rows.
 
@@ -72,7 +72,7 @@ async def join(
         if end is not None:
             positions = {each: at for each, at in positions.items() if at <= end[0]}
         if spread:
-            await _look_up(pages, request, rows, positions, ask)
+            await _fetch_missing_rows(pages, request, rows, positions, ask)
             wanted, positions = positions, {}
             for table in rows.values():
                 _record_positions(positions, table, position_of)
@@ -133,8 +133,8 @@ def _record_positions(
             positions[name] = at
 
 
-async def _look_up(
-    pages: Pages, request: Any, rows: Mapping[int, MutableMapping[Key, Any]], wanted: Iterable[Key], ask: Ask
+async def _fetch_missing_rows(
+    pages: Pages, request: Any, rows: Mapping[int, MutableMapping[Key, Any]], wanted: Iterable[Key], ask: FetchPages
 ) -> None:
     """Fetch the rows in ``wanted`` that were not on a node's page, and add them to ``rows``."""
     missing = {node: [each[0] for each in wanted if each not in table] for node, table in rows.items()}

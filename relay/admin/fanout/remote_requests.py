@@ -1,13 +1,13 @@
 """Forwards admin requests between nodes.
 
-    ``ask`` ─▶ internode call (target ``operate``) ══▶ RemoteRequestHandler.pull ─▶ AdminDispatcher
+    ``send_request`` ─▶ internode call (target ``operate``) ══▶ RemoteRequestHandler.pull ─▶ AdminDispatcher
             ◀── the MessagePack reply in chunks, or an error ══════◀─┘
 
 The node that receives the original request checks that the caller may run the operation. The forwarded request includes
 the caller's realm, and the channels, procedures and queues that the caller may use.
 
 A node that supports this protocol lists the feature ``ERRANDS`` in its handshake. Older nodes support only the
-operations that change sessions, which are sent to them in an older format (see ``ask_legacy_node`` and
+operations that change sessions, which are sent to them in an older format (see ``call_legacy_node`` and
 ``RemoteRequestHandler.tell``).
 """
 
@@ -80,13 +80,13 @@ def encode_request(
     operation: Operation[Any, Any], request: Request, caller: Caller, only: tuple[str, ...] = ()
 ) -> Message:
     """Encode a request as a message for other nodes."""
-    permit, user = caller.may.permit, caller.may.user
+    permit, user = caller.name_permissions.permit, caller.name_permissions.user
     may: dict[str, tuple[str, ...]] = {action: getattr(permit, action) for action in ACTIONS}
-    forwarded = RemoteRequest(msgspec.Raw(_encode(request)), caller.who, caller.address, caller.realm, may, user, only)
+    forwarded = RemoteRequest(msgspec.Raw(_encode(request)), caller.name, caller.address, caller.realm, may, user, only)
     return Message(kinds.PULL, operation.name, _encode(forwarded), kinds.MSGPACK)
 
 
-def ask(hub: Hub, node: int, message: Message, timeout_s: float, run_to_completion: bool) -> Deferred[bytes]:
+def send_request(hub: Hub, node: int, message: Message, timeout_s: float, run_to_completion: bool) -> Deferred[bytes]:
     """Send a request to another node.
 
     Args:
@@ -190,8 +190,9 @@ class RemoteRequestHandler:
         except msgspec.MsgspecError as error:
             raise errors.BadBody(f"this node's version does not understand the request: {error}") from None
         caller = Caller(
-            who=forwarded.who, address=forwarded.address, realm=forwarded.realm, relayed=True, only=forwarded.only,
-            may=permissions_for(Permit(**{each: forwarded.may.get(each, ()) for each in ACTIONS}), forwarded.user),
+            name=forwarded.who, address=forwarded.address, realm=forwarded.realm, forwarded=True,
+            only_rows=forwarded.only,
+            name_permissions=permissions_for(Permit(**{each: forwarded.may.get(each, ()) for each in ACTIONS}), forwarded.user),
         )  # fmt: skip
         work: Deferred[None] = Deferred.fromCoroutine(self._execute(operation, request, caller, reply))
         return work.cancel if operation.reads else _ignore_cancel
@@ -229,14 +230,14 @@ class RemoteRequestHandler:
                 raise errors.Unsupported(f"this node's version does not support {name!r} from other nodes")
             request = msgspec.json.decode(text, type=operation.request)
             reply: SessionsChanged = await self._dispatcher.execute(
-                operation, request, Caller(who="another node", realm=realm, relayed=True)
+                operation, request, Caller(name="another node", realm=realm, forwarded=True)
             )
             return reply.sessions
 
         return Deferred.fromCoroutine(change())
 
 
-def ask_legacy_node(
+def call_legacy_node(
     hub: Hub, node: int, operation: Operation[Any, Any], request: Request, realm: str
 ) -> Deferred[Reply]:
     """Ask an older node to change sessions. If ``realm`` is "", send one request per realm."""

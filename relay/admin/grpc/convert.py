@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 from msgspec import UNSET, Raw, inspect
 
-from relay.admin.grpc.schema import LIST, bare, fields_of, type_of
+from relay.admin.grpc.schema import LIST, fields_of, type_of, unwrap_type
 from relay.errors import BadBody
 from relay.wire.protobuf import GeneratedClasses
 
@@ -39,7 +39,7 @@ class ProtobufConverter:
 
         The function raises ``BadBody`` for a malformed message and ``msgspec.ValidationError`` for invalid values.
         """
-        message_class, converter = self._classes[struct.__name__], self._from(struct)
+        message_class, converter = self._classes[struct.__name__], self._struct_decoder(struct)
 
         def read(data: bytes) -> Any:
             try:
@@ -52,7 +52,7 @@ class ProtobufConverter:
 
     def writer(self, struct: type[msgspec.Struct]) -> Callable[[Any], bytes]:
         """Return a function that encodes ``struct`` as a message."""
-        message_class, converter = self._classes[struct.__name__], self._to(struct)
+        message_class, converter = self._classes[struct.__name__], self._struct_encoder(struct)
 
         def write(reply: Any) -> bytes:
             data: bytes = message_class(**converter(reply)).SerializeToString()
@@ -62,7 +62,7 @@ class ProtobufConverter:
 
     # --- messages to plain values ---------------------------------------------------------------------------------
 
-    def _from(self, struct: type) -> Converter:
+    def _struct_decoder(self, struct: type) -> Converter:
         """Return a function that converts the message for ``struct`` to plain values."""
         if struct in self._reading:
             return self._reading[struct]
@@ -81,7 +81,7 @@ class ProtobufConverter:
 
         self._reading[struct] = read
         for field, written in fields_of(struct):
-            shape = bare(field.type)
+            shape = unwrap_type(field.type)
             converters[written.number] = field.name, self._decoder_for(field.name, shape)
             # Protocol Buffers omits empty lists and zeros, so fill them in. A missing string or message is an error.
             if field.required and written.label in ("repeated", "map"):
@@ -96,20 +96,20 @@ class ProtobufConverter:
             case inspect.AnyType():
                 return partial(_json, name)
             case inspect.StructType():
-                return self._from(shape.cls)
+                return self._struct_decoder(shape.cls)
             case inspect.VarTupleType():
-                converter = self._decoder_for(name, bare(shape.item_type))
-                return list if converter is None else partial(_all, converter)
+                converter = self._decoder_for(name, unwrap_type(shape.item_type))
+                return list if converter is None else partial(_convert_list, converter)
             case inspect.DictType():
                 if type_of(shape)[0] == LIST:
                     return lambda value: {key: list(each.texts) for key, each in value.items()}
-                converter = self._decoder_for(name, bare(shape.value_type))
-                return dict if converter is None else partial(_each, converter)
+                converter = self._decoder_for(name, unwrap_type(shape.value_type))
+                return dict if converter is None else partial(_convert_dict, converter)
         return None
 
     # --- structs to message arguments ----------------------------------------------------------------------------
 
-    def _to(self, struct: type) -> Converter:
+    def _struct_encoder(self, struct: type) -> Converter:
         """Return a function that converts ``struct`` to keyword arguments for its message class."""
         if struct in self._writing:
             return self._writing[struct]
@@ -124,7 +124,7 @@ class ProtobufConverter:
             return found
 
         self._writing[struct] = write
-        converters += [(field.name, self._encoder_for(bare(field.type))) for field, _ in fields_of(struct)]
+        converters += [(field.name, self._encoder_for(unwrap_type(field.type))) for field, _ in fields_of(struct)]
         return write
 
     def _encoder_for(self, shape: inspect.Type) -> Converter | None:
@@ -133,23 +133,23 @@ class ProtobufConverter:
             case inspect.AnyType():
                 return _json_text
             case inspect.StructType():
-                return self._to(shape.cls)
+                return self._struct_encoder(shape.cls)
             case inspect.VarTupleType():
-                converter = self._encoder_for(bare(shape.item_type))
-                return None if converter is None else partial(_all, converter)
+                converter = self._encoder_for(unwrap_type(shape.item_type))
+                return None if converter is None else partial(_convert_list, converter)
             case inspect.DictType():
                 if type_of(shape)[0] == LIST:
                     return lambda value: {key: {"texts": each} for key, each in value.items()}
-                converter = self._encoder_for(bare(shape.value_type))
-                return None if converter is None else partial(_each, converter)
+                converter = self._encoder_for(unwrap_type(shape.value_type))
+                return None if converter is None else partial(_convert_dict, converter)
         return None
 
 
-def _all(converter: Converter, found: Any) -> list[Any]:
+def _convert_list(converter: Converter, found: Any) -> list[Any]:
     return [converter(each) for each in found]
 
 
-def _each(converter: Converter, found: Any) -> Plain:
+def _convert_dict(converter: Converter, found: Any) -> Plain:
     return {key: converter(each) for key, each in found.items()}
 
 

@@ -41,7 +41,7 @@ _STATUS: Final = (
 _classes: Final = GeneratedClasses(FILE, File("google/rpc/status.proto", "google.rpc", _STATUS, None))
 
 
-def ended(problem: Problem) -> status.GrpcError:
+def to_grpc_error(problem: Problem) -> status.GrpcError:
     """Convert a problem to a gRPC error with details."""
     name = problem.type.removeprefix(problems.ERROR)
     code = CODES.get(name) or status.OF_HTTP.get(problem.status, status.INTERNAL)

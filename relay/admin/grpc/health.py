@@ -62,7 +62,7 @@ class Health:
             return SERVICE_UNKNOWN
         return SERVING if self._ready() else NOT_SERVING
 
-    def _answer(self, state: int) -> bytes:
+    def _encode_response(self, state: int) -> bytes:
         data: bytes = self._classes["HealthCheckResponse"](status=state).SerializeToString()
         return data
 
@@ -71,7 +71,7 @@ class Health:
         state = self._state(message)
         if state == SERVICE_UNKNOWN:
             raise status.GrpcError(status.NOT_FOUND, f"unknown service; available: {', '.join(self._services)}")
-        return self._answer(state)
+        return self._encode_response(state)
 
     async def watch(self, request: Request, message: bytes) -> AsyncGenerator[bytes, None]:
         """Yield the current status, and then every change."""
@@ -79,7 +79,7 @@ class Health:
         while True:
             state = self._state(message)
             if state != last:
-                yield self._answer(state)
+                yield self._encode_response(state)
                 last = state
             later: Deferred[None] = Deferred()
             # mypy cannot infer the lambda

@@ -67,27 +67,27 @@ class Reflection:
 
     def __init__(self, services: Sequence[str], written: Mapping[str, bytes]) -> None:
         self._services = services
-        self._written = written
+        self._descriptors = written
         self._classes = GeneratedClasses(file(VERSIONS[0]))
 
-    def answer(self, request: Request, message: bytes) -> bytes:
+    def respond(self, request: Request, message: bytes) -> bytes:
         """Return the encoded response to a reflection request."""
         try:
             query = self._classes[_REQUEST].FromString(message)
         except DecodeError:
             raise status.GrpcError(status.INVALID_ARGUMENT, f"not a {_REQUEST}") from None
-        found = self._found(query)
+        found = self._resolve_query(query)
         data: bytes = self._classes[_RESPONSE](
             valid_host=query.host, original_request=query, **found
         ).SerializeToString()
         return data
 
-    def _found(self, query: Any) -> dict[str, Any]:
+    def _resolve_query(self, query: Any) -> dict[str, Any]:
         if query.HasField("list_services"):
             return {"list_services_response": {"service": [{"name": each} for each in self._services]}}
         name = query.file_by_filename or query.file_containing_symbol
         # For a field, look up the message that contains it.
-        data = self._written.get(name) or self._written.get(name.rpartition(".")[0])
+        data = self._descriptors.get(name) or self._descriptors.get(name.rpartition(".")[0])
         if data is not None:
             return {"file_descriptor_response": {"file_descriptor_proto": [data]}}
         error_message = f"unknown file or symbol: {name}" if name else "this server has no extensions"

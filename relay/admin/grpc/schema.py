@@ -28,27 +28,27 @@ JSON: Final = "JSON"
 """A placeholder type name for fields that hold any JSON value. It becomes ``string`` in the ``.proto`` file."""
 LIST: Final = "Texts"
 """The message that wraps a list of strings, because a map value cannot be a repeated field."""
-ABOUT: Final = (
+DESCRIPTION: Final = (
     "relay's gRPC API, generated from its admin operations (docs/integrations/grpc.md). Field numbers never "
     "change; later "
     "versions may add fields."
 )
 
 
-def bare(shape: inspect.Type) -> inspect.Type:
+def unwrap_type(shape: inspect.Type) -> inspect.Type:
     """Strip the metadata from a type, and unwrap it if it is optional."""
     while isinstance(shape, inspect.Metadata):
         shape = shape.type
     if isinstance(shape, inspect.UnionType):
         left = [each for each in shape.types if not isinstance(each, inspect.NoneType)]
         if len(left) == 1:
-            return bare(left[0])
+            return unwrap_type(left[0])
     return shape
 
 
 def type_of(shape: inspect.Type) -> tuple[str, Label]:
     """Return the Protocol Buffers type and label for ``shape``. Raise ``TypeError`` if there is none."""
-    match bare(shape):
+    match unwrap_type(shape):
         case inspect.StrType() | inspect.LiteralType():
             return "string", ""
         case inspect.IntType():
@@ -78,10 +78,10 @@ def type_of(shape: inspect.Type) -> tuple[str, Label]:
 
 def fields_of(struct: type) -> tuple[tuple[inspect.Field, Field], ...]:
     """Return each field of ``struct``, paired with its Protocol Buffers definition."""
-    return tuple((each, _written(struct, each)) for each in structs()[struct].fields)
+    return tuple((each, _proto_field(struct, each)) for each in structs()[struct].fields)
 
 
-def _written(struct: type, field: inspect.Field) -> Field:
+def _proto_field(struct: type, field: inspect.Field) -> Field:
     assert isinstance(field.type, inspect.Metadata), f"{struct.__name__}.{field.name} has no number"
     number = (field.type.extra or {})["number"]
     kind, label = type_of(field.type)
@@ -89,7 +89,7 @@ def _written(struct: type, field: inspect.Field) -> Field:
     if not label and not field.required and (field.default or field.default is None):
         label = "optional"
     written = "string" if kind == JSON else kind
-    return Field(number, field.name, written, _label(kind, label), _about(field, kind))
+    return Field(number, field.name, written, _label(kind, label), _field_description(field, kind))
 
 
 def _label(kind: str, label: Label) -> Label:
@@ -100,11 +100,11 @@ def _label(kind: str, label: Label) -> Label:
     return "" if label == "optional" and kind not in (JSON, "string", "int64", "double", "bool", "bytes") else label
 
 
-def _about(field: inspect.Field, kind: str) -> str:
+def _field_description(field: inspect.Field, kind: str) -> str:
     """Return a field's description, adapted for gRPC."""
     assert isinstance(field.type, inspect.Metadata)
     description = str((field.type.extra_json_schema or {}).get("description", "")).replace("; base64 in JSON", "")
-    found = bare(field.type)
+    found = unwrap_type(field.type)
     if kind == JSON:
         description += ", as JSON text"
     elif isinstance(found, inspect.LiteralType):
@@ -123,7 +123,7 @@ def structs() -> dict[type, inspect.StructType]:
     found: dict[type, inspect.StructType] = {}
 
     def add(shape: inspect.Type) -> None:
-        shape = bare(shape)
+        shape = unwrap_type(shape)
         if isinstance(shape, inspect.VarTupleType):
             add(shape.item_type)
         elif isinstance(shape, inspect.DictType):
@@ -164,4 +164,4 @@ def file() -> File:
         about = "A list of strings, used as a map value."
         shapes.append(MessageDefinition(LIST, (Field(1, "texts", "string", "repeated"),), about))
     service = Service("Relay", (*methods, SESSION), "A node's admin operations, and client sessions.")
-    return File("relay.proto", PACKAGE, (*shapes, *FRAMES.shapes), service, ABOUT)
+    return File("relay.proto", PACKAGE, (*shapes, *FRAMES.shapes), service, DESCRIPTION)

@@ -15,12 +15,12 @@ from typing import Any
 import msgspec
 
 from relay import errors
-from relay.admin.auth import ApiKeyAuthenticator, traced
+from relay.admin.auth import ApiKeyAuthenticator, with_trace_context
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.grpc import reflection, schema
 from relay.admin.grpc.convert import ProtobufConverter
 from relay.admin.grpc.error_details import FILE as DETAILS
-from relay.admin.grpc.error_details import ended
+from relay.admin.grpc.error_details import to_grpc_error
 from relay.admin.grpc.health import FILE as HEALTH
 from relay.admin.grpc.health import Health
 from relay.admin.grpc.reflection import Reflection
@@ -77,7 +77,7 @@ class GrpcAdminService:
         guarded: dict[str, Any] = {"bytes_max": bytes_max, "admit": self._admit}
         for operation in OPERATIONS.values():
             read, write = values.reader(operation.request), values.writer(operation.reply)
-            function = partial(self._follow if operation.follows else self._answer, operation, read, write)
+            function = partial(self._follow if operation.follows else self._handle_unary, operation, read, write)
             kind: Any = (
                 ServerStreamingMethod if operation.follows else UnaryMethod
             )
@@ -85,14 +85,14 @@ class GrpcAdminService:
         self.methods |= {path: partial(UnaryMethod, each, **guarded) for path, each in more.items()}
         bytes_max = min(bytes_max, ANONYMOUS_BYTES_MAX)  # The remaining methods need no key.
         health, reflected = Health(ready, services, wheel), Reflection(services, written)
-        self.others: dict[str, HandlerFactory] = {
+        self.extra_handlers: dict[str, HandlerFactory] = {
             HEALTH.path("Check"): partial(UnaryMethod, health.check, bytes_max=bytes_max),
             HEALTH.path("Watch"): partial(ServerStreamingMethod, health.watch, bytes_max=bytes_max),
         }
         """Handler factories for health and reflection, by path."""
         for each in others[1:]:
             path = each.path(reflection.METHOD)
-            self.others[path] = partial(BidiStreamingMethod, reflected.answer, bytes_max=bytes_max)
+            self.extra_handlers[path] = partial(BidiStreamingMethod, reflected.respond, bytes_max=bytes_max)
 
     def find(self, call: GrpcCall, operations: bool) -> MessageReceiver:
         """Return the handler for ``call``, or raise ``status.GrpcError``.
@@ -101,7 +101,7 @@ class GrpcAdminService:
         """
         path = call.request.path
         factory = self.methods.get(path) if operations else None
-        factory = factory or self.others.get(path)
+        factory = factory or self.extra_handlers.get(path)
         if factory is not None:
             return factory(call)
         if path in self.methods:
@@ -118,37 +118,37 @@ class GrpcAdminService:
         if not isinstance(found, Caller):
             await found
 
-    async def _answer(
+    async def _handle_unary(
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
     ) -> bytes:
         """Handle a unary call. The caller is authenticated before the request is validated."""
         found = self._keys.caller(request)
-        caller = traced(found if isinstance(found, Caller) else await found, request)
+        caller = with_trace_context(found if isinstance(found, Caller) else await found, request)
         try:
             parsed = read(message)
             if isinstance(parsed, CallRequest) and not parsed.deadline_ms:
                 parsed = _with_deadline(parsed, request)
             return write(await self._dispatcher.execute(operation, parsed, caller))
         except msgspec.ValidationError as error:
-            raise ended(problems.validation_problem(error, operation.request)) from None
+            raise to_grpc_error(problems.validation_problem(error, operation.request)) from None
         except errors.RelayError as error:
-            raise ended(problems.problem_of(error)) from None
+            raise to_grpc_error(problems.problem_of(error)) from None
 
     async def _follow(
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
     ) -> AsyncGenerator[bytes, None]:
         """Handle a server-streaming call."""
         found = self._keys.caller(request)
-        caller = traced(found if isinstance(found, Caller) else await found, request)
+        caller = with_trace_context(found if isinstance(found, Caller) else await found, request)
         try:
             stream = self._dispatcher.follow(operation, read(message), caller)
             async with aclosing(self._keys.while_valid(caller, stream)) as replies:
                 async for reply in replies:
                     yield write(reply)
         except msgspec.ValidationError as error:
-            raise ended(problems.validation_problem(error, operation.request)) from None
+            raise to_grpc_error(problems.validation_problem(error, operation.request)) from None
         except errors.RelayError as error:
-            raise ended(problems.problem_of(error)) from None
+            raise to_grpc_error(problems.problem_of(error)) from None
 
 
 def _with_deadline(parsed: CallRequest, request: Request) -> CallRequest:

@@ -24,10 +24,10 @@ def value_of(body: bytes, codec: int) -> dict[str, Any]:
     return {"data": body, "codec": kinds.CODECS.get(codec, str(codec))}
 
 
-def whole(value: Any) -> Any:
+def floats_to_ints(value: Any) -> Any:
     """Recursively convert floats such as 5.0 to integers. Some languages write JSON integers that way."""
     if isinstance(value, float):
         return int(value) if value.is_integer() else value
     if isinstance(value, dict):
-        return {key: whole(each) for key, each in value.items()}
-    return [whole(each) for each in value] if isinstance(value, list) else value
+        return {key: floats_to_ints(each) for key, each in value.items()}
+    return [floats_to_ints(each) for each in value] if isinstance(value, list) else value

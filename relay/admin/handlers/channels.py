@@ -13,7 +13,7 @@ from relay.admin.handlers.bodies import value_of
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.handlers.stored_channels import StoredChannels
 from relay.admin.monitoring.activity import ChannelActivity
-from relay.admin.pagination import chosen, decode_cursor, named, page
+from relay.admin.pagination import decode_cursor, keys_to_scan, name_filter, page
 from relay.admin.schema import channels as table
 from relay.admin.schema.channels import (
     AskChannel,
@@ -85,12 +85,12 @@ class ChannelOperations:
     async def _list(self, request: ListChannels, caller: Caller) -> ChannelPage:
         realm, activity = caller.realm or "default", self.activity
         known = self._hub.realms[realm].channels if realm in self._hub.realms else {}
-        matches = chosen(request.pattern, request.search)
+        matches = name_filter(request.pattern, request.search)
         if request.samples or request.order == "rate":
             activity.watch()
 
         def fits(name: str) -> bool:
-            return matches(name) and is_allowed(caller.may, "subscribe", "channel", name)
+            return matches(name) and is_allowed(caller.name_permissions, "subscribe", "channel", name)
 
         def members(name: str) -> int:
             channel = known.get(name)
@@ -100,8 +100,11 @@ class ChannelOperations:
             return activity.per_minute(realm, name)
 
         rank = {"members": members, "rate": per_minute}.get(request.order)
-        others = await self._without_subscribers(request, caller, fits, rank) if request.stored else ()
-        candidates = [*named(known, request.pattern, caller.only), *(each for each in others if each not in known)]
+        others = await self._idle_channels(request, caller, fits, rank) if request.stored else ()
+        candidates = [
+            *keys_to_scan(known, request.pattern, caller.only_rows),
+            *(each for each in others if each not in known),
+        ]
         found, after = await page(self._hub.clock, candidates, fits, request.after, request.limit, rank)
         stored = await self._stored.counts(realm, found) if request.stored else {}
         shown = tuple(
@@ -114,7 +117,7 @@ class ChannelOperations:
         )  # fmt: skip
         return ChannelPage(channels=shown, next=after)
 
-    async def _without_subscribers(
+    async def _idle_channels(
         self, request: ListChannels, caller: Caller, fits: Callable[[str], bool], rank: Callable[[str], int] | None
     ) -> Collection[str]:
         """Return the channels that may belong on the requested page even if they have no subscribers.
@@ -123,8 +126,8 @@ class ChannelOperations:
         """
         realm = caller.realm or "default"
         active = set(self.activity.names(realm))
-        if caller.only or (request.pattern and not names.is_pattern(request.pattern)):
-            wanted = caller.only or (request.pattern,)
+        if caller.only_rows or (request.pattern and not names.is_pattern(request.pattern)):
+            wanted = caller.only_rows or (request.pattern,)
             return {*await self._stored.counts(realm, wanted), *active.intersection(wanted)}
         # Channels that only a store knows have rank 0, so they follow all ranked ones, in the order of their names.
         ranked, after = decode_cursor(request.after, rank is not None)
@@ -135,7 +138,7 @@ class ChannelOperations:
 
     def _show(self, request: AskChannel, caller: Caller) -> ChannelSeen:
         name = request.channel
-        require(caller.may, "subscribe", "channel", name)
+        require(caller.name_permissions, "subscribe", "channel", name)
         realm = self._hub.realms.get(caller.realm or "default")
         channel = None if realm is None else realm.channels.get(name)
         members = 0 if channel is None else len(channel.members)
@@ -149,7 +152,7 @@ class ChannelOperations:
     async def _presence(self, request: AskPresence, caller: Caller) -> MembersShown:
         frame = write(kinds.PRESENCE, PresenceOptions(request.count_only), SEQ)
         frame.name = request.channel
-        answer = self._requester.ask(caller, self._router.presence.ask, frame)
+        answer = self._requester.request(caller, self._router.presence.ask, frame)
         found = read(answer if isinstance(answer, Message) else await answer, Members)
         return msgspec.convert(found, MembersShown, from_attributes=True)
 
@@ -158,16 +161,16 @@ class ChannelOperations:
         frame = write(kinds.HISTORY, options, SEQ)
         frame.name = request.channel
         parts: list[Message] = []
-        answer = self._requester.ask(caller, self._router.table[kinds.HISTORY], frame, parts)
+        answer = self._requester.request(caller, self._router.table[kinds.HISTORY], frame, parts)
         end = read(answer if isinstance(answer, Message) else await answer, HistoryEnd)
         return HistoryPage(
-            messages=tuple(map(self._shown, parts)), epoch=end.epoch, first=end.first, last=end.last, next=end.next,
-            stale=end.stale,
+            messages=tuple(map(self._describe_message, parts)), epoch=end.epoch, first=end.first, last=end.last,
+            next=end.next, stale=end.stale,
         )  # fmt: skip
 
     async def _purge(self, request: PurgeHistory, caller: Caller) -> HistoryPurged:
         name = request.channel
-        require(caller.may, "manage", "channel", name)
+        require(caller.name_permissions, "manage", "channel", name)
         histories = self._router.histories
         plan = histories.plan(name)
         if plan is None:
@@ -184,7 +187,7 @@ class ChannelOperations:
         await purged
         return HistoryPurged()
 
-    def _shown(self, message: Message) -> MessageShown:
+    def _describe_message(self, message: Message) -> MessageShown:
         get = message.get
         plain = self._hub.plain(message) if get(kinds.FILTERS) else message
         value: dict[str, Any] = value_of(plain.body, plain.codec)
@@ -195,21 +198,21 @@ class ChannelOperations:
 
     def _subscribe(self, request: Subscribe, caller: Caller) -> MembershipChanged:
         """Subscribe all of a user's sessions. Repeating this with the same role changes nothing."""
-        require(caller.may, "subscribe", "channel", request.channel)
+        require(caller.name_permissions, "subscribe", "channel", request.channel)
         realm = caller.realm or "default"
         before = self._memberships.kept(realm, request.user).get(request.channel)
         self._memberships.join(realm, request.user, request.channel, request.role)
         return MembershipChanged(changed=before != request.role)
 
     def _unsubscribe(self, request: Member, caller: Caller) -> MembershipChanged:
-        require(caller.may, "subscribe", "channel", request.channel)
+        require(caller.name_permissions, "subscribe", "channel", request.channel)
         return MembershipChanged(
             changed=self._memberships.part(caller.realm or "default", request.user, request.channel)
         )
 
     def _remove(self, request: Remove, caller: Caller) -> Removed:
         """Unsubscribe a user's sessions and notify their clients."""
-        require(caller.may, "subscribe", "channel", request.channel)
+        require(caller.name_permissions, "subscribe", "channel", request.channel)
         realm = self._hub.realms.get(caller.realm or "default")
         found = [] if realm is None else list(realm.users.get(request.user, ()))
         why = Denied("unsubscribed by the server")

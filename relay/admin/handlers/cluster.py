@@ -18,7 +18,7 @@ Change = Literal["add", "promote", "remove"]
 class ClusterBackend(Protocol):
     """The interface through which the admin operations use the cluster service."""
 
-    def seen(self) -> ClusterShown:
+    def describe_cluster(self) -> ClusterShown:
         """Return the current state of the cluster as this node sees it."""
 
     def members(self) -> Iterable[int]:
@@ -27,7 +27,7 @@ class ClusterBackend(Protocol):
     def leader(self) -> int:
         """Return the leader's node number, or 0 if it is unknown."""
 
-    def hand_over(self, node: int, number: int) -> Awaitable[int]:
+    def transfer_leadership(self, node: int, number: int) -> Awaitable[int]:
         """Transfer leadership of Raft group ``number`` to ``node``, or to the best candidate if ``node`` is 0.
 
         Return the new leader's number, or raise ``RelayError``.
@@ -54,18 +54,20 @@ class ClusterOperations:
 
     def _show(self, request: ShowCluster, caller: Caller) -> ClusterShown:
         caller.require_node_wide()
-        return ClusterShown(by="alone") if self._member is None else self._member.seen()
+        return ClusterShown(by="alone") if self._member is None else self._member.describe_cluster()
 
     def _status(self, request: AskStatus, caller: Caller) -> ClusterStatus:
         return ClusterStatus(views=(View(sees=self._show(ShowCluster(), caller), health=self._health()),))
 
     async def _transfer(self, request: HandOver, caller: Caller) -> HandedOver:
-        return HandedOver(leader=str(await self._in_cluster(caller).hand_over(request.node, request.group)))
+        return HandedOver(
+            leader=str(await self._require_cluster(caller).transfer_leadership(request.node, request.group))
+        )
 
     async def _change(self, change: Change, request: ChangeMember, caller: Caller) -> MembersChanged:
-        return await self._in_cluster(caller).change(change, request.node)
+        return await self._require_cluster(caller).change(change, request.node)
 
-    def _in_cluster(self, caller: Caller) -> ClusterBackend:
+    def _require_cluster(self, caller: Caller) -> ClusterBackend:
         caller.require_node_wide()
         if self._member is None:
             raise Unsupported("this node is not in a cluster (cluster is not configured)")

@@ -62,13 +62,13 @@ class ConfigOperations:
 
     def _check(self, request: CheckConfig, caller: Caller) -> ConfigChanges:
         if not request.text:
-            return self._ask(caller, lambda file: file.changes())
-        return self._ask(caller, lambda file: file.changes(Sent(request.text, request.format)), sent=True)
+            return self._run_on_file(caller, lambda file: file.changes())
+        return self._run_on_file(caller, lambda file: file.changes(Sent(request.text, request.format)), sent=True)
 
     def _reload(self, request: ReloadConfig, caller: Caller) -> ConfigChanges:
-        return self._ask(caller, lambda file: file.reload())
+        return self._run_on_file(caller, lambda file: file.reload())
 
-    def _ask(self, caller: Caller, what: Callable[[ConfigFile], Changes], sent: bool = False) -> ConfigChanges:
+    def _run_on_file(self, caller: Caller, what: Callable[[ConfigFile], Changes], sent: bool = False) -> ConfigChanges:
         caller.require_node_wide()
         if self._file is None or (self._file.path is None and not sent):
             raise Unsupported("this node was started without a configuration file: relay run --config=FILE")

@@ -34,16 +34,16 @@ class DrainOperations:
     def _start(self, request: StartDrain, caller: Caller) -> DrainShown:
         caller.require_node_wide()
         self._drain.start(request.over_s, request.to)
-        return self._shown()
+        return self._describe()
 
     def _cancel(self, request: CancelDrain, caller: Caller) -> DrainShown:
         caller.require_node_wide()
         self._drain.cancel()
-        return self._shown()
+        return self._describe()
 
     def _show(self, request: ShowDrain, caller: Caller) -> DrainShown:
         caller.require_node_wide()
-        return self._shown()
+        return self._describe()
 
     async def _follow(self, request: ShowDrain, caller: Caller) -> AsyncGenerator[DrainShown, None]:
         caller.require_node_wide()
@@ -54,7 +54,7 @@ class DrainOperations:
                 return
             await deferLater(self._hub.clock, FOLLOW_S)
 
-    def _shown(self) -> DrainShown:
+    def _describe(self) -> DrainShown:
         drain = self._drain
         if not drain.on:
             return DrainShown(state="open")

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Iterable
 from typing import Protocol
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.handlers.bodies import whole
+from relay.admin.handlers.bodies import floats_to_ints
 from relay.admin.schema import listeners as table
 from relay.admin.schema.listeners import ListenersShown, ListenerState, ListListeners, StartListener, StopListener
 
@@ -39,7 +39,7 @@ class ListenerOperations:
 
     def _start(self, request: StartListener, caller: Caller) -> ListenerState:
         caller.require_node_wide()
-        return self._listeners.start(request.listener, whole(request.settings))
+        return self._listeners.start(request.listener, floats_to_ints(request.settings))
 
     async def _stop(self, request: StopListener, caller: Caller) -> ListenerState:
         caller.require_node_wide()

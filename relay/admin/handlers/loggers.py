@@ -37,7 +37,7 @@ class LogLevelBackend(Protocol):
     log: Log
 
     @property
-    def changed(self) -> Mapping[str, LevelOverride]:
+    def overrides(self) -> Mapping[str, LevelOverride]:
         """The active overrides, by logger name prefix."""
 
     def change(self, name: str, level: str, until_s: float | None = None) -> None:
@@ -62,30 +62,30 @@ class LoggerOperations:
 
     def _list(self, request: ListLoggers, caller: Caller) -> LoggersShown:
         caller.require_node_wide()
-        return self._shown()
+        return self._describe()
 
     def _set(self, request: SetLogger, caller: Caller) -> LoggersShown:
         caller.require_node_wide()
-        changed = self._levels.changed
+        changed = self._levels.overrides
         if len(changed) >= CHANGED_MAX and request.logger not in changed:
             raise LimitExceeded(f"the limit of {CHANGED_MAX} log level overrides is reached; reset some first")
         self._levels.change(
             request.logger, request.level, self._clock.seconds() + request.for_s if request.for_s else None
         )
-        return self._shown()
+        return self._describe()
 
     def _reset(self, request: ResetLogger, caller: Caller) -> LoggersShown:
         caller.require_node_wide()
         self._levels.change(request.logger, "")
-        return self._shown()
+        return self._describe()
 
-    def _shown(self) -> LoggersShown:
+    def _describe(self) -> LoggersShown:
         levels = self._levels
         configured = {"": levels.log.level, **levels.log.levels}
         now_s, now = self._clock.seconds(), self._wall()
         rows = []
-        for name in sorted({*configured, *levels.changed}):
-            changed = levels.changed.get(name)
+        for name in sorted({*configured, *levels.overrides}):
+            changed = levels.overrides.get(name)
             until_s = None if changed is None else changed.until_s
             rows.append(
                 LoggerShown(

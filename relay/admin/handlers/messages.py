@@ -18,7 +18,7 @@ from twisted.python.failure import Failure
 from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import value_of
-from relay.admin.handlers.router_requests import RouterRequester, then
+from relay.admin.handlers.router_requests import RouterRequester, convert_reply
 from relay.admin.schema import messages as table
 from relay.admin.schema.base import Failed
 from relay.admin.schema.messages import (
@@ -91,8 +91,8 @@ class MessageOperations:
         body, codec = content(request)
         flags = kinds.RETAINED if request.retained else 0
         frame = Message(kinds.PUBLISH, request.channel, body, codec, flags, SEQ, _fields(request, _PUBLISH))
-        found = self._requester.ask(caller, self._router.channels.publish, frame)
-        return _published(found) if isinstance(found, Message) else then(_published, found)
+        found = self._requester.request(caller, self._router.channels.publish, frame)
+        return _publish_result(found) if isinstance(found, Message) else convert_reply(_publish_result, found)
 
     def _push(self, request: Push, caller: Caller) -> Pushed | Awaitable[Pushed]:
         """Push a message to one target. A request with conflicting targets is rejected."""
@@ -106,8 +106,8 @@ class MessageOperations:
                 fields[number] = value
         body, codec = content(request)
         frame = Message(kinds.PUSH, request.name, body, codec, 0, SEQ, fields or None)
-        found = self._requester.ask(caller, self._router.push, frame)
-        return _pushed(found) if isinstance(found, Message) else then(_pushed, found)
+        found = self._requester.request(caller, self._router.push, frame)
+        return _push_result(found) if isinstance(found, Message) else convert_reply(_push_result, found)
 
     def _enqueue(self, request: table.EnqueueRequest, caller: Caller) -> Pushed | Awaitable[Pushed]:
         """Add a message to a queue, which is a push with the queue as its target."""
@@ -117,10 +117,10 @@ class MessageOperations:
         """Call a procedure and return its result."""
         body, codec = content(request)
         frame = Message(kinds.PULL, request.name, body, codec, 0, SEQ, _fields(request, _CALL))
-        found = self._requester.ask(caller, self._router.procedures.pull, frame)
-        return self._called(found) if isinstance(found, Message) else then(self._called, found)
+        found = self._requester.request(caller, self._router.procedures.pull, frame)
+        return self._call_result(found) if isinstance(found, Message) else convert_reply(self._call_result, found)
 
-    def _called(self, answer: Message) -> Called:
+    def _call_result(self, answer: Message) -> Called:
         plain = self._hub.for_handler(answer)
         return Called(**value_of(plain.body, plain.codec))
 
@@ -135,14 +135,14 @@ class MessageOperations:
             # Copy the fields, because a hook or a history may add to them.
             frame = Message(kinds.PUBLISH, channel, body, codec, 0, SEQ, None if fields is None else dict(fields))
             try:
-                found = self._requester.ask(caller, self._router.channels.publish, frame)
+                found = self._requester.request(caller, self._router.channels.publish, frame)
                 answer = found if isinstance(found, Message) else await found
             except errors.RelayError as error:
-                return Missed(channel=channel, error=failed(error))
+                return Missed(channel=channel, error=error_result(error))
             reached: int = answer.get(kinds.REACHED, 0)
             return reached
 
-        found = await self._all(to, request.channels)
+        found = await self._run_concurrently(to, request.channels)
         missed = tuple(each for each in found if isinstance(each, Missed))
         return Broadcasted(reached=sum(each for each in found if isinstance(each, int)), missed=missed)
 
@@ -152,7 +152,7 @@ class MessageOperations:
         async def one(step: Step) -> Stepped:
             publish, push, call = step.publish, step.push, step.call
             if (publish is UNSET) + (push is UNSET) + (call is UNSET) != 2:
-                return Stepped(error=failed(errors.BadBody("give exactly one of publish, push and call")))
+                return Stepped(error=error_result(errors.BadBody("give exactly one of publish, push and call")))
             try:
                 # Fast path: avoid awaiting replies that are available immediately.
                 if not isinstance(publish, UnsetType):
@@ -165,11 +165,11 @@ class MessageOperations:
                 called = self._call(call, caller)
                 return Stepped(call=called if isinstance(called, Called) else await called)
             except errors.RelayError as error:
-                return Stepped(error=failed(error))
+                return Stepped(error=error_result(error))
 
-        return Batched(replies=tuple(await self._all(one, request.steps)))
+        return Batched(replies=tuple(await self._run_concurrently(one, request.steps)))
 
-    async def _all(self, function: Callable[[T], Coroutine[Any, Any, R]], request: Sequence[T]) -> list[R]:
+    async def _run_concurrently(self, function: Callable[[T], Coroutine[Any, Any, R]], request: Sequence[T]) -> list[R]:
         """Run ``function`` concurrently on every item, and return the results in order."""
         found: list[R | Deferred[R]] = []
         try:
@@ -193,7 +193,7 @@ def _check_target(request: Push) -> None:
         raise errors.BadBody("device also requires user")
 
 
-def _published(answer: Message) -> Published:
+def _publish_result(answer: Message) -> Published:
     get = answer.get
     return Published(
         reached=get(kinds.REACHED, 0), offset=get(kinds.OFFSET, 0), epoch=get(kinds.EPOCH, ""),
@@ -201,7 +201,7 @@ def _published(answer: Message) -> Published:
     )  # fmt: skip
 
 
-def _pushed(answer: Message) -> Pushed:
+def _push_result(answer: Message) -> Pushed:
     get = answer.get
     return Pushed(
         addressed=get(kinds.ADDRESSED, 0), reached=get(kinds.REACHED, 0), offset=get(kinds.OFFSET, 0),
@@ -213,7 +213,7 @@ def _ignore_cancelled(failure: Failure) -> None:
     failure.trap(CancelledError)
 
 
-def failed(error: errors.RelayError) -> Failed:
+def error_result(error: errors.RelayError) -> Failed:
     """Convert an error to a struct that can be embedded in a reply."""
     return Failed(
         error=error.label, code=errors.number_of(error), detail=str(error), temporary=error.temporary,

@@ -58,13 +58,13 @@ class NodeOperations:
         self._listeners = listeners
         self._draining = draining
         self._started_at = admission.hub.wall()
-        self.figures = TimeSeries(self._sample)
+        self.time_series = TimeSeries(self._sample)
         self._paths: deque[dict[str, int]] = deque(maxlen=MINUTE + 1)
         self._refusals = refusals
         self._lines = lines
         dispatcher.register(table.SHOW_NODE, self._show)
-        dispatcher.register(table.FIGURES, self._figures)
-        dispatcher.register(table.REFUSALS, self._refused)
+        dispatcher.register(table.FIGURES, self._statistics)
+        dispatcher.register(table.REFUSALS, self._list_rejections)
         dispatcher.register(table.LOG, self._log)
 
     def _sample(self) -> Sample:
@@ -100,8 +100,8 @@ class NodeOperations:
             resident_bytes=resident_bytes(), listeners=listeners,
         )  # fmt: skip
 
-    def _figures(self, request: AskFigures, caller: Caller) -> FiguresShown:
-        samples = list(self.figures.seconds if request.span == "minutes" else self.figures.minutes)
+    def _statistics(self, request: AskFigures, caller: Caller) -> FiguresShown:
+        samples = list(self.time_series.seconds if request.span == "minutes" else self.time_series.minutes)
         columns = zip(*samples, strict=True) if samples else [()] * len(Sample._fields)
         rows: dict[str, Any] = {name: tuple(column) for name, column in zip(Sample._fields, columns, strict=True)}
         totals = self._paths[-1] if self._paths else {}
@@ -114,7 +114,7 @@ class NodeOperations:
             step_s=1 if request.span == "minutes" else 60, end_at_ms=int(self._hub.wall() * 1000), paths=paths, **rows
         )
 
-    def _refused(self, request: AskRefusals, caller: Caller) -> RefusalsShown:
+    def _list_rejections(self, request: AskRefusals, caller: Caller) -> RefusalsShown:
         part = request.search.casefold()
         found = (
             each

@@ -6,7 +6,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.pagination import chosen, named, page
+from relay.admin.pagination import keys_to_scan, name_filter, page
 from relay.admin.schema import procedures as table
 from relay.admin.schema.procedures import (
     AskProcedure,
@@ -38,13 +38,13 @@ class ProcedureOperations:
         dispatcher.register(table.LIST_PROCEDURES, self._list)
         dispatcher.register(table.SHOW_PROCEDURE, self._show)
 
-    def _known(self, caller: Caller) -> dict[str, Procedure]:
+    def _realm_procedures(self, caller: Caller) -> dict[str, Procedure]:
         realm = self._hub.realms.get(caller.realm or "default")
         return {} if realm is None else realm.procedures
 
     async def _list(self, request: ListProcedures, caller: Caller) -> ProcedurePage:
-        known = self._known(caller)
-        fits = chosen(request.pattern, request.search)
+        known = self._realm_procedures(caller)
+        fits = name_filter(request.pattern, request.search)
 
         def rank(name: str) -> int:
             procedure = known.get(name)
@@ -53,8 +53,8 @@ class ProcedureOperations:
             return len(procedure.providers) if request.order == "providers" else _pending(procedure)
 
         found, after = await page(
-            self._hub.clock, named(known, request.pattern, caller.only),
-            lambda name: fits(name) and is_allowed(caller.may, "call", "procedure", name), request.after,
+            self._hub.clock, keys_to_scan(known, request.pattern, caller.only_rows),
+            lambda name: fits(name) and is_allowed(caller.name_permissions, "call", "procedure", name), request.after,
             request.limit, None if request.order == "name" else rank,
         )  # fmt: skip
         shown = [
@@ -68,8 +68,8 @@ class ProcedureOperations:
         return ProcedurePage(procedures=tuple(shown), next=after)
 
     def _show(self, request: AskProcedure, caller: Caller) -> ProcedureSeen:
-        procedure = self._known(caller).get(request.procedure)
-        if procedure is None or not is_allowed(caller.may, "call", "procedure", request.procedure):
+        procedure = self._realm_procedures(caller).get(request.procedure)
+        if procedure is None or not is_allowed(caller.name_permissions, "call", "procedure", request.procedure):
             return ProcedureSeen(policy="", providers=(), calls=())
         providers = procedure.providers[:SHOWN_MAX]
         return ProcedureSeen(

@@ -13,7 +13,7 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import value_of
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.monitoring.activity import QueueActivity
-from relay.admin.pagination import chosen, named, page
+from relay.admin.pagination import keys_to_scan, name_filter, page
 from relay.admin.schema import queues as table
 from relay.admin.schema.queues import (
     DeadOnes,
@@ -64,7 +64,7 @@ class QueueOperations:
 
     async def _list(self, request: ListQueues, caller: Caller) -> QueuePage:
         realm, known = caller.realm or "default", self._queues.registry.queues
-        fits = chosen(request.pattern, request.search)
+        fits = name_filter(request.pattern, request.search)
 
         def names_of(keys: Sequence[tuple[str, str]]) -> list[str]:
             return [name for queue_realm, name in keys if queue_realm == realm]
@@ -74,9 +74,9 @@ class QueueOperations:
             return 0 if queue is None else queue.dead if request.order == "dead" else queue.waiting
 
         found, after = await page(
-            self._hub.clock, named(known, request.pattern, caller.only, lambda name: (realm, name)),
-            lambda name: fits(name) and is_allowed(caller.may, "manage", "queue", name), request.after, request.limit,
-            None if request.order == "name" else rank, names_of,
+            self._hub.clock, keys_to_scan(known, request.pattern, caller.only_rows, lambda name: (realm, name)),
+            lambda name: fits(name) and is_allowed(caller.name_permissions, "manage", "queue", name), request.after,
+            request.limit, None if request.order == "name" else rank, names_of,
         )  # fmt: skip
         shown: list[QueueShown] = []
         for start in range(0, len(found), READS_MAX):
@@ -116,7 +116,7 @@ class QueueOperations:
     async def _peek(self, request: Peek, caller: Caller) -> Peeked:
         op = "dead" if request.dead else "peek"
         found = await self._command(caller, request.queue, op, after=request.after, limit=request.limit)
-        return Peeked(messages=tuple(map(_shown, found["messages"])), more=found["more"])
+        return Peeked(messages=tuple(map(_describe_message, found["messages"])), more=found["more"])
 
     async def _requeue(self, request: DeadOnes, caller: Caller) -> MessagesChanged:
         found = await self._command(caller, request.queue, "requeue", offsets=request.offsets)
@@ -139,13 +139,13 @@ class QueueOperations:
         """Run a command of ``relay.core.queues.admin`` and return its decoded JSON reply."""
         body = msgspec.json.encode({"op": op, **more})
         frame = Message(kinds.QUEUE_KIND, queue, body, kinds.JSON, 0, SEQ)
-        found = self._requester.ask(caller, self._queues.handle, frame)
+        found = self._requester.request(caller, self._queues.handle, frame)
         answer = found if isinstance(found, Message) else await found
         reply: dict[str, Any] = msgspec.json.decode(answer.body)
         return reply
 
 
-def _shown(item: dict[str, Any]) -> QueuedShown:
+def _describe_message(item: dict[str, Any]) -> QueuedShown:
     get = item.get
     return QueuedShown(
         offset=item["offset"], name=get("name", ""), user=get("from_user", ""), at_ms=get("accepted_at", 0),

@@ -30,9 +30,9 @@ class RouterRequester:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        self._spare: dict[str, InternalSession] = {}
+        self._idle_sessions: dict[str, InternalSession] = {}
 
-    def ask(
+    def request(
         self,
         caller: Caller,
         handle: Callable[[Session, Message], object],
@@ -43,21 +43,21 @@ class RouterRequester:
         if caller.trace:
             message.fields = {**(message.fields or {}), **caller.trace}
         realm = caller.realm or "default"
-        agent = self._spare.pop(realm, None)
-        if agent is not None and agent.identity.permissions is caller.may:
+        agent = self._idle_sessions.pop(realm, None)
+        if agent is not None and agent.identity.permissions is caller.name_permissions:
             agent.act_for(None)
         else:
-            identity = Identity("", realm, caller.may, METHOD)
+            identity = Identity("", realm, caller.name_permissions, METHOD)
             if agent is None:
                 agent = InternalSession(self._hub, identity)
             else:
                 agent.act_for(identity)
         found = agent.ask(handle, message, parts)
-        if agent.free and len(self._spare) < SPARE_MAX:
-            self._spare[realm] = agent
+        if agent.free and len(self._idle_sessions) < SPARE_MAX:
+            self._idle_sessions[realm] = agent
         return found
 
 
-async def then(make: Callable[[Message], T], found: Awaitable[Message]) -> T:
+async def convert_reply(make: Callable[[Message], T], found: Awaitable[Message]) -> T:
     """Wait for a reply and convert it with ``make``."""
     return make(await found)

@@ -31,7 +31,7 @@ STATES: Final[dict[str, Test]] = {
 }
 
 
-def tests(request: Sessions, realm: str, connections: Connections) -> list[Test]:
+def predicates(request: Sessions, realm: str, connections: Connections) -> list[Test]:
     """Return the predicates that a session must satisfy, cheapest first.
 
     ``realm`` is the caller's realm, or "" for all realms. Raise ``BadBody`` if a filter is invalid.
@@ -47,14 +47,16 @@ def tests(request: Sessions, realm: str, connections: Connections) -> list[Test]
     ]
     # A disconnected session has no peer, so it matches none of these.
     found += [
-        _of_peer(name, value) for name in ("listener", "dialect", "transport") if (value := getattr(request, name, ""))
+        _peer_filter(name, value)
+        for name in ("listener", "dialect", "transport")
+        if (value := getattr(request, name, ""))
     ]
     if client := request.client:
         found.append(lambda each: each in connections and connections[each].client.startswith(client))
     if isinstance(request, ListSessions):
-        found += _listed(request, connections)
+        found += _list_filters(request, connections)
     if request.address:
-        found.append(_from(request.address))
+        found.append(_address_filter(request.address))
     return found
 
 
@@ -63,12 +65,12 @@ def _is(path: str, value: str) -> Test:
     return lambda each: get(each) == value
 
 
-def _of_peer(name: str, value: str) -> Test:
+def _peer_filter(name: str, value: str) -> Test:
     get = attrgetter(name)
     return lambda each: each.peer is not None and get(each.peer) == value
 
 
-def _listed(request: ListSessions, connections: Connections) -> list[Test]:
+def _list_filters(request: ListSessions, connections: Connections) -> list[Test]:
     found: list[Test] = []
     if request.state:
         found.append(STATES[request.state])
@@ -84,7 +86,7 @@ def _listed(request: ListSessions, connections: Connections) -> list[Test]:
     return found
 
 
-def _from(address: str) -> Test:
+def _address_filter(address: str) -> Test:
     """Return a predicate for sessions connected from an IP address or network."""
     try:
         network = ipaddress.ip_network(address, strict=False)

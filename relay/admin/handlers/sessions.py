@@ -27,7 +27,7 @@ from relay.admin.schema.sessions import (
     SessionsChanged,
     SessionSeen,
     SessionShown,
-    counted,
+    session_counter,
 )
 from relay.core.auth.revocations import Revocation, Revocations, replicate
 from relay.wire import kinds
@@ -70,18 +70,18 @@ class SessionOperations:
             slow: list[Session] = []
             async for found in self._find(request, caller):
                 slow = heapq.nlargest(request.limit, [*slow, *found], _waiting)
-            return SessionPage(sessions=await self._all_shown(slow))
+            return SessionPage(sessions=await self._describe_all(slow))
         async for found in self._find(request, caller, newest):
             for session in found:
-                newest.take(session)
-        return SessionPage(sessions=await self._all_shown(newest.page), next=newest.next)
+                newest.add(session)
+        return SessionPage(sessions=await self._describe_all(newest.page), next=newest.next)
 
     def _show(self, request: AskSession, caller: Caller) -> SessionSeen:
         session = self._hub.sessions.get(request.session)
         if session is None or (caller.realm and session.realm.name != caller.realm):
             raise errors.NotFound(f"there is no session {request.session}, or it has ended")
         return SessionSeen(
-            session=self._shown(session), channels=tuple(islice(session.subscriptions, NAMES_MAX)),
+            session=self._describe(session), channels=tuple(islice(session.subscriptions, NAMES_MAX)),
             procedures=tuple(islice((each.procedure.name for each in session.registrations.values()), NAMES_MAX)),
             received=session.received, sent=session.sent, calls=len(session.calls), pending=len(session.pending),
         )  # fmt: skip
@@ -90,7 +90,7 @@ class SessionOperations:
         """Close sessions with the reason ``kicked``."""
         if request.code and request.code < table.CODE_MIN:
             raise errors.BadBody(f"code must be {table.CODE_MIN} to {table.CODE_MAX}")
-        sessions = await self._chosen(request, caller)
+        sessions = await self._select_sessions(request, caller)
         if request.code:
             sessions = list(sessions)
             for session in sessions:
@@ -101,7 +101,7 @@ class SessionOperations:
 
     async def _refresh(self, request: RefreshSessions, caller: Caller) -> SessionsChanged:
         """Require sessions to present new credentials within a time limit."""
-        sessions = await self._chosen(request, caller)
+        sessions = await self._select_sessions(request, caller)
         changed = 0
         for number, session in enumerate(sessions, 1):
             if not session.ended:
@@ -125,16 +125,16 @@ class SessionOperations:
             sessions = self._sessions.proofs.of_token(realm, request.token)
             subscriptions = self._sessions.token_subscriptions(realm, request.token)
             tokens = [*(each.identity for each in sessions), *subscriptions.values()]
-            revocation = Revocation(realm=realm, token=request.token, until=self._until(request, tokens))
+            revocation = Revocation(realm=realm, token=request.token, until=self._token_expiry(request, tokens))
         else:
             sessions = self._sessions.proofs.of_user(realm, request.user)
             revocation = Revocation(realm=realm, user=request.user, issued_before=int(self._hub.wall()))
         try:
-            if caller.relayed and self._hub.shared is not None:
+            if caller.forwarded and self._hub.shared is not None:
                 pass  # The revocation reaches this node through replication, once a majority has stored it.
             else:
                 await self._revocations.add(revocation, count_max)
-            if self._hub.shared is not None and not caller.relayed:
+            if self._hub.shared is not None and not caller.forwarded:
                 await replicate(self._hub.shared, revocation, self._hub.clock)
         finally:
             for session, name in subscriptions:
@@ -142,7 +142,7 @@ class SessionOperations:
             changed = await self._close(sessions, partial(self._sessions.rights.close, text="the token was revoked"))
         return changed
 
-    def _until(self, request: RevokeToken, tokens: list[Identity]) -> int:
+    def _token_expiry(self, request: RevokeToken, tokens: list[Identity]) -> int:
         """Return the Unix time by which the revoked token will have expired, or 0 if that is unknown."""
         known = [math.ceil(each.valid_until) for each in tokens if each.valid_until is not None]
         if request.expires_at:
@@ -152,7 +152,7 @@ class SessionOperations:
 
     # --- helpers -------------------------------------------------------------------------------------------------
 
-    async def _chosen(self, request: EndSessions | RefreshSessions, caller: Caller) -> Iterable[Session]:
+    async def _select_sessions(self, request: EndSessions | RefreshSessions, caller: Caller) -> Iterable[Session]:
         if not request.everybody and not any(getattr(request, name) for name in table.Sessions.__struct_fields__):
             raise errors.BadBody("select sessions with a filter, or set everybody")
         return [each async for found in self._find(request, caller) for each in found]
@@ -175,7 +175,7 @@ class SessionOperations:
         If the caller is collecting a page of results, it passes the page as ``newest``. Sessions that cannot belong on
         that page are then skipped.
         """
-        passed = session_filters.tests(request, caller.realm, self._sessions.connections)
+        passed = session_filters.predicates(request, caller.realm, self._sessions.connections)
         candidates = self._candidates(request, caller)
         for start in range(0, len(candidates), SCAN_BATCH_SIZE):
             if start:
@@ -204,15 +204,15 @@ class SessionOperations:
             return found[::-1]
         return list(hub.sessions.values())[::-1]
 
-    async def _all_shown(self, sessions: list[Session]) -> tuple[SessionShown, ...]:
+    async def _describe_all(self, sessions: list[Session]) -> tuple[SessionShown, ...]:
         found: list[SessionShown] = []
         for start in range(0, len(sessions), SHOWN_MAX):
             if start:
                 await self._cooperate()
-            found += map(self._shown, sessions[start : start + SHOWN_MAX])
+            found += map(self._describe, sessions[start : start + SHOWN_MAX])
         return tuple(found)
 
-    def _shown(self, session: Session) -> SessionShown:
+    def _describe(self, session: Session) -> SessionShown:
         identity, connection = session.identity, self._sessions.connections.get(session)
         there: dict[str, Any] = {}
         if connection is not None:
@@ -241,17 +241,17 @@ class NewestSessionsPage:
 
     def __init__(self, after: str, limit: int) -> None:
         self._limit = limit
-        self._found: list[tuple[SortKey, str, Session]] = []
+        self._newest: list[tuple[SortKey, str, Session]] = []
         self._oldest = -math.inf
         self._has_cursor = after != ""
         self._number = 0
         if " " not in after and after:
             # Older versions used a session ID as the cursor.
-            self._number, _ = counted(after)
+            self._number, _ = session_counter(after)
             if not self._number:
                 raise errors.BadBody(f"after: {after!r} is not the `next` of a page")
             after = ""
-        self._after = decode_cursor(after, True, counted)
+        self._after = decode_cursor(after, True, session_counter)
 
     def eligible(self, sessions: Iterable[Session]) -> list[Session]:
         """Return the sessions that could be on the page, given those added so far."""
@@ -260,33 +260,33 @@ class NewestSessionsPage:
         if self._has_cursor:
             found = [
                 each for each in found
-                if self._after < _sort_key(each) and (not self._number or counted(each.id)[0] > self._number)
+                if self._after < _sort_key(each) and (not self._number or session_counter(each.id)[0] > self._number)
             ]  # fmt: skip
         return found
 
-    def take(self, session: Session) -> None:
+    def add(self, session: Session) -> None:
         """Add a session that ``eligible`` returned."""
-        insort(self._found, (_sort_key(session), session.id, session))
-        if len(self._found) > self._limit:
-            del self._found[self._limit + 1 :]
-            self._oldest = self._found[-1][2].started_at
+        insort(self._newest, (_sort_key(session), session.id, session))
+        if len(self._newest) > self._limit:
+            del self._newest[self._limit + 1 :]
+            self._oldest = self._newest[-1][2].started_at
 
     @property
     def page(self) -> list[Session]:
         """The sessions on the page, newest first."""
-        return [session for *_, session in self._found[: self._limit]]
+        return [session for *_, session in self._newest[: self._limit]]
 
     @property
     def next(self) -> str:
         """The cursor for the next page, or "" if this is the last page."""
-        if len(self._found) <= self._limit:
+        if len(self._newest) <= self._limit:
             return ""
-        sort_key, name, _ = self._found[self._limit - 1]
+        sort_key, name, _ = self._newest[self._limit - 1]
         return encode_cursor(sort_key, name, True)
 
 
 def _sort_key(session: Session) -> SortKey:
-    return -int(session.started_at * 1000), counted(session.id)
+    return -int(session.started_at * 1000), session_counter(session.id)
 
 
 def _waiting(session: Session) -> int:

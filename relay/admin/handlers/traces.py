@@ -54,7 +54,7 @@ class TraceOperations:
         ``LimitExceeded`` if too many ``trace`` operations are running.
         """
         self._tracer.check()
-        if caller.relayed:
+        if caller.forwarded:
             return self._fragments(TraceSubscriber(request, caller, self._hub))
         return self._follow(request, caller)
 
@@ -65,7 +65,7 @@ class TraceOperations:
         if hub.remote_nodes is None or coordinator is None:
             async with aclosing(self._fragments(subscriber)) as fragments:
                 async for fragment in fragments:
-                    yield self._numbered(fragment.shown)
+                    yield self._assign_number(fragment.shown)
             return
         own, nodes = coordinator.select_nodes(table.FOLLOW, request)
         assembler = TraceAssembler(hub.wheel, subscriber.wake)
@@ -85,8 +85,8 @@ class TraceOperations:
                 while assembler.ready:
                     shown = assembler.ready.popleft()
                     skipped, assembler.skipped = shown.skipped + assembler.skipped, 0
-                    yield self._numbered(structs.replace(shown, skipped=skipped, missing=streams.missing))
-                await subscriber.more()
+                    yield self._assign_number(structs.replace(shown, skipped=skipped, missing=streams.missing))
+                await subscriber.wait_for_traces()
         finally:
             streams.stop()
             self._tracer.remove_subscriber(subscriber)
@@ -97,10 +97,10 @@ class TraceOperations:
             while True:
                 while subscriber.traces:
                     yield self._tracer.next_fragment(subscriber)
-                await subscriber.more()
+                await subscriber.wait_for_traces()
         finally:
             self._tracer.remove_subscriber(subscriber)
 
-    def _numbered(self, shown: TraceShown) -> TraceShown:
+    def _assign_number(self, shown: TraceShown) -> TraceShown:
         self._number += 1
         return structs.replace(shown, number=self._number)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.pagination import chosen, named, page
+from relay.admin.pagination import keys_to_scan, name_filter, page
 from relay.admin.schema import users as table
 from relay.admin.schema.users import AskUser, ListUsers, MembershipShown, UserPage, UserSeen, UserShown
 from relay.core.queues.enqueue import inbox_of
@@ -37,8 +37,8 @@ class UserOperations:
         rank = (lambda user: len(known.get(user, ()))) if request.order == "sessions" else None
         found, after = await page(
             self._hub.clock,
-            named(known, "", caller.only),
-            chosen("", request.search),
+            keys_to_scan(known, "", caller.only_rows),
+            name_filter("", request.search),
             request.after,
             request.limit,
             rank,

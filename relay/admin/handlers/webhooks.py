@@ -15,7 +15,7 @@ from relay.errors import NotFound
 class WebhookBackend(Protocol):
     """The interface through which the admin operations use the webhook delivery service."""
 
-    def shown(self) -> Sequence[WebhookShown]:
+    def describe_webhooks(self) -> Sequence[WebhookShown]:
         """Return the current state of every webhook."""
 
     def retry_now(self, realm: str, name: str) -> None:
@@ -31,18 +31,18 @@ class WebhookOperations:
         dispatcher.register(table.RETRY_WEBHOOK, self._retry)
 
     def _list(self, request: ListWebhooks, caller: Caller) -> WebhooksShown:
-        return WebhooksShown(webhooks=tuple(self._seen(caller)))
+        return WebhooksShown(webhooks=tuple(self._visible_webhooks(caller)))
 
     def _retry(self, request: OneWebhook, caller: Caller) -> WebhookAsked:
-        found = [each for each in self._seen(caller) if each.webhook == request.webhook]
+        found = [each for each in self._visible_webhooks(caller) if each.webhook == request.webhook]
         if not found:
             raise NotFound(f"there is no webhook {request.webhook!r} in the configuration (webhooks)")
         for each in found:
             self._calls.retry_now(each.realm, each.webhook)
         return WebhookAsked(waiting=sum(each.waiting for each in found))
 
-    def _seen(self, caller: Caller) -> list[WebhookShown]:
-        return [each for each in self._calls.shown() if caller.realm in ("", each.realm)]
+    def _visible_webhooks(self, caller: Caller) -> list[WebhookShown]:
+        return [each for each in self._calls.describe_webhooks() if caller.realm in ("", each.realm)]
 
 
 def without_secrets(url: str) -> str:

@@ -24,7 +24,7 @@ class LogBuffer:
     """A log observer that keeps the last ``count_max`` events for which ``admits`` returns True."""
 
     def __init__(self, count_max: int, admits: Callable[[LogEvent], bool]) -> None:
-        self._admits = admits
+        self._predicate = admits
         self._lines: deque[LineShown] = deque(maxlen=count_max)
         self.count = 0
 
@@ -35,7 +35,7 @@ class LogBuffer:
 
     def __call__(self, event: LogEvent) -> None:
         """Format and store a log event."""
-        if not self._admits(event):
+        if not self._predicate(event):
             return
         self.count += 1
         level, failure = event.get("log_level"), event.get("log_failure")

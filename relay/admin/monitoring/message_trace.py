@@ -76,12 +76,13 @@ class MessageTrace:
         "at_ms",
         "body",
         "codec",
+        "correlation_id",
         "done",
         "fields",
         "first",
+        "fragment_subscribers",
         "kind",
         "last",
-        "mark",
         "name",
         "nodes",
         "offset",
@@ -90,7 +91,6 @@ class MessageTrace:
         "steps",
         "subscribers",
         "user",
-        "with_others",
     )  # fmt: skip
 
     def __init__(self, message: Message, user: str, session: str, at_ms: int, now: float) -> None:
@@ -106,8 +106,10 @@ class MessageTrace:
         self.last = now
         self.steps: list[StepShown] = []
         self.subscribers: list[TraceSubscriber] = []
-        self.with_others: list[TraceSubscriber] = []  # Subscribers that want it only as part of another node's trace.
-        self.mark = ""
+        self.fragment_subscribers: list[
+            TraceSubscriber
+        ] = []  # Subscribers that want it only as part of another node's trace.
+        self.correlation_id = ""
         self.first = False  # Whether this node accepted the message.
         self.nodes = 0  # The number of nodes it was forwarded to.
         self.offset = message.get(kinds.OFFSET, 0)
@@ -115,7 +117,7 @@ class MessageTrace:
 
     def __str__(self) -> str:
         """Return the trace ID, which is sent to other nodes."""
-        return self.mark
+        return self.correlation_id
 
     def step(self, now: float, name: StepName, about: str = "", count: int = 0) -> None:
         """Record a step that ended at ``now``."""
@@ -127,17 +129,17 @@ class TraceSubscriber:
     """One running ``trace`` operation: its filter, and the finished traces it has yet to consume."""
 
     def __init__(self, request: Follow, caller: Caller, hub: Hub) -> None:
-        self._wanted = request
+        self._filter = request
         self._realm = caller.realm or "default"
-        self._may = caller.may
+        self._permissions = caller.name_permissions
         self._hub = hub
         self._waiting: Deferred[None] | None = None
         self.traces: deque[MessageTrace] = deque()
         self.skipped = 0
 
-    def wants(self, realm: str, message: Message, user: str, session: str) -> bool:
+    def matches_sender(self, realm: str, message: Message, user: str, session: str) -> bool:
         """Return True if a message sent by this user and session matches the filter."""
-        request, get = self._wanted, message.get
+        request, get = self._filter, message.get
         if realm != self._realm:
             return False
         if request.user and request.user not in (user, get(kinds.USER)):
@@ -150,19 +152,19 @@ class TraceSubscriber:
         """Return whether a message with this kind and name could match the filter, ignoring who sent it."""
         return kind in KINDS and self._names(Message(kind, name))
 
-    def belongs(self, realm: str, message: Message) -> bool:
+    def needs_fragment(self, realm: str, message: Message) -> bool:
         """Return whether this subscriber may need the steps that this node records for a forwarded message.
 
         Those steps become part of a trace that began on another node.
         """
         return realm == self._realm and self._names(message)
 
-    def reaches(self, realm: str, message: Message, receivers: Iterable[Session]) -> bool:
+    def matches_receivers(self, realm: str, message: Message, receivers: Iterable[Session]) -> bool:
         """Return whether the message matches the filter because of who receives it.
 
         That is the case if the filter's user or session is among ``receivers``, and its other conditions also hold.
         """
-        request = self._wanted
+        request = self._filter
         if realm != self._realm or not self._names(message):
             return False
         if request.session:
@@ -175,7 +177,7 @@ class TraceSubscriber:
 
     def _names(self, message: Message) -> bool:
         """Return True if a message matches the channel, procedure and queue filters, and the caller may see it."""
-        request, kind, name = self._wanted, message.kind, message.name
+        request, kind, name = self._filter, message.kind, message.name
         if request.channel and not (kind in CHANNEL_KINDS and _fits(request.channel, name)):
             return False
         if request.procedure and not (
@@ -185,7 +187,7 @@ class TraceSubscriber:
         if request.queue and not _fits(request.queue, name if kind in QUEUE_KINDS else message.get(kinds.QUEUE, "")):
             return False
         targets = (name, message.get(kinds.QUEUE), message.get(kinds.PROCEDURE))
-        return all(is_allowed(self._may, "subscribe", "channel", each) for each in targets if each)
+        return all(is_allowed(self._permissions, "subscribe", "channel", each) for each in targets if each)
 
     def put(self, trace: MessageTrace) -> None:
         """Buffer a finished trace, or count it as skipped if the buffer is full."""
@@ -196,7 +198,7 @@ class TraceSubscriber:
         self.wake()
 
     def wake(self) -> None:
-        """Wake the consumer that is waiting in ``more``."""
+        """Wake the consumer that is waiting in ``wait_for_traces``."""
         if self._waiting is not None:
             # Defer it, because this is called in the middle of a delivery.
             self._hub.clock.callLater(0, self._wake, self._waiting)
@@ -207,7 +209,7 @@ class TraceSubscriber:
         if not waiting.called:
             waiting.callback(None)
 
-    def more(self) -> Deferred[None]:
+    def wait_for_traces(self) -> Deferred[None]:
         """Return a Deferred that fires when there are new traces."""
         self._waiting = Deferred()
         return self._waiting
@@ -223,10 +225,10 @@ class MessageTracer(MessageObserver):
         self._subscribers: list[TraceSubscriber] = []
         self._open: dict[tuple[Session, int], MessageTrace] = {}
         """Traces that are waiting for a reply, keyed by the requesting session and the request's sequence number."""
-        self._others: deque[MessageTrace] = deque()
+        self._one_way_traces: deque[MessageTrace] = deque()
         """Traces of messages that expect no reply."""
         self._budget = 0
-        self._marked = 0
+        self._last_correlation_number = 0
         self._timer: TimerCall | None = None
 
     def check(self) -> None:
@@ -265,7 +267,7 @@ class MessageTracer(MessageObserver):
             self._timer.cancel()
             self._timer = None
         self._open.clear()
-        self._others.clear()
+        self._one_way_traces.clear()
 
     def _tick(self) -> None:
         """Reset the number of messages that may be traced this second, and report traces that have timed out."""
@@ -276,8 +278,10 @@ class MessageTracer(MessageObserver):
             if trace.last < latest:
                 del self._open[key]
                 self._finish(trace)
-        while self._others and (self._others[0].done or self._others[0].last < self.now() - TICK_S):
-            self._finish(self._others.popleft())
+        while self._one_way_traces and (
+            self._one_way_traces[0].done or self._one_way_traces[0].last < self.now() - TICK_S
+        ):
+            self._finish(self._one_way_traces.popleft())
 
     # --- MessageObserver callbacks -------------------------------------------------------------------------------
 
@@ -289,7 +293,7 @@ class MessageTracer(MessageObserver):
             return
         realm, user, id_ = session.realm.name, session.user, session.id
         left = self._budget
-        trace = self._new_trace(message, user, id_, lambda each: each.wants(realm, message, user, id_))
+        trace = self._new_trace(message, user, id_, lambda each: each.matches_sender(realm, message, user, id_))
         if trace is None and left > 0:
             return
         # None marks a message that was over the rate limit, so that it is not counted again on delivery.
@@ -299,13 +303,13 @@ class MessageTracer(MessageObserver):
         trace.first = True
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is not None:
-            self._marked += 1
-            trace.mark = f"{remote_nodes.node} {trace.at_ms} {self._marked}"
+            self._last_correlation_number += 1
+            trace.correlation_id = f"{remote_nodes.node} {trace.at_ms} {self._last_correlation_number}"
         trace.step(trace.last, "accepted")
         if message.seq:
             self._open[session, message.seq] = trace
         else:
-            self._others.append(trace)
+            self._one_way_traces.append(trace)
 
     def hooked(self, label: str, args: tuple[Any, ...], result: object, seconds: float) -> None:
         for each in args:
@@ -360,7 +364,7 @@ class MessageTracer(MessageObserver):
     def _join(self, trace: MessageTrace, message: Message, receivers: Iterable[Session], realm: str) -> None:
         """Attach ``trace`` to each subscriber whose filter matches one of the message's receivers."""
         others = [each for each in self._subscribers if each not in trace.subscribers]
-        trace.subscribers += [each for each in others if each.reaches(realm, message, receivers)]
+        trace.subscribers += [each for each in others if each.matches_receivers(realm, message, receivers)]
 
     def _trace_unsolicited(
         self, message: Message, receivers: Iterable[Session], realm: str, mark: str
@@ -380,17 +384,17 @@ class MessageTracer(MessageObserver):
         place = realm or (first.realm.name if first is not None else "")
         trace = self._new_trace(
             message, user, id_,
-            lambda each: each.wants(place, message, user, id_) or each.reaches(place, message, receivers),
-            (lambda each: each.belongs(place, message)) if mark else None,
+            lambda each: each.matches_sender(place, message, user, id_) or each.matches_receivers(place, message, receivers),
+            (lambda each: each.needs_fragment(place, message)) if mark else None,
         )  # fmt: skip
         if trace is not None:
             trace.seq = 0  # No local session is waiting for a reply.
-            trace.mark = mark
+            trace.correlation_id = mark
         return trace
 
     def sent(self, session: Session, message: Message) -> None:
         if message.kind in (kinds.REPLY, kinds.ERROR):
-            self._answered(session, message)
+            self._record_reply(session, message)
             return
         trace = self._trace_of(message, (session,), session.realm.name)
         if trace is None:
@@ -399,13 +403,13 @@ class MessageTracer(MessageObserver):
             self._hub.clock.callLater(0, self._finish, trace)
         trace.step(self.now(), "sent", f"{session.user} {session.id}".strip(), 1)
 
-    def _answered(self, session: Session, message: Message) -> None:
+    def _record_reply(self, session: Session, message: Message) -> None:
         if message.flags & kinds.MORE:
             return
         if message.seq:
             trace = self._open.get((session, message.seq))
         else:
-            mine = (each for each in self._others if (each.session, each.name) == (session.id, message.name))
+            mine = (each for each in self._one_way_traces if (each.session, each.name) == (session.id, message.name))
             trace = next(mine, None)
         if trace is None:
             return
@@ -439,34 +443,34 @@ class MessageTracer(MessageObserver):
             return None
         self._budget -= 1
         trace = MessageTrace(message, user, session, int(self._hub.wall() * 1000), self.now())
-        trace.subscribers, trace.with_others = subscribers, others
+        trace.subscribers, trace.fragment_subscribers = subscribers, others
         return trace
 
     def _finish(self, trace: MessageTrace) -> None:
         if not trace.done:
             trace.done = True
-            for each in {*trace.subscribers, *trace.with_others}:
+            for each in {*trace.subscribers, *trace.fragment_subscribers}:
                 each.put(trace)
 
     def next_fragment(self, subscriber: TraceSubscriber) -> TraceFragment:
         """Remove a subscriber's oldest buffered trace, and return it as a fragment (one node's part of a trace)."""
         trace = subscriber.traces.popleft()
         skipped, subscriber.skipped = subscriber.skipped, 0
-        marks = (trace.mark,) if trace.nodes or not trace.first else ()
+        marks = (trace.correlation_id,) if trace.nodes or not trace.first else ()
         if trace.offset:
             # The offset in a history or queue identifies the message on every node.
             marks = (*marks, f"{trace.fields[kinds.QUEUE] or trace.name} {trace.offset}")
         return TraceFragment(
-            shown=self._shown(trace, skipped), marks=tuple(filter(None, marks)), first=trace.first,
+            shown=self._describe(trace, skipped), marks=tuple(filter(None, marks)), first=trace.first,
             wanted=subscriber in trace.subscribers, nodes=trace.nodes,
         )  # fmt: skip
 
-    def _shown(self, trace: MessageTrace, skipped: int) -> TraceShown:
+    def _describe(self, trace: MessageTrace, skipped: int) -> TraceShown:
         last = trace.steps[-1].step if trace.steps else "accepted"
         outcome: Literal["done", "refused", "waiting"] = "refused" if last == "refused" else "done"
         if trace.seq and last not in ("answered", "refused"):
             outcome = "waiting"
-        value: dict[str, Any] = _shown_body(trace)
+        value: dict[str, Any] = _body_fields(trace)
         parent = read_parent(trace.fields[kinds.TRACEPARENT])
         return TraceShown(
             number=0, at_ms=trace.at_ms, kind=LABELS.get(trace.kind, "message"), name=trace.name, user=trace.user,
@@ -477,7 +481,7 @@ class MessageTracer(MessageObserver):
         )  # fmt: skip
 
 
-def _shown_body(trace: MessageTrace) -> dict[str, Any]:
+def _body_fields(trace: MessageTrace) -> dict[str, Any]:
     """Return the reply fields for the body, without credentials."""
     if len(trace.body) > BODY_BYTES_MAX or trace.kind == kinds.BIND:
         return {}

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 log = Logger()
 
-What = Literal["connection", "request", "page", "key"]
+RejectionKind = Literal["connection", "request", "page", "key"]
 
 ORDINARY: Final = frozenset((kinds.NORMAL, kinds.DRAIN, kinds.KICKED, kinds.REPLACED, kinds.REVOKED, kinds.IDLE))
 """The reasons for closing a connection that do not count as rejections."""
@@ -87,7 +87,7 @@ class RejectionLog:
     def request(self, session: Session, message: Message, error: RelayError) -> None:
         """Record a request that was answered with an error."""
         peer = session.peer
-        self.note(
+        self.record(
             "request", error.label, str(error), name=message.name, kind=kinds.KINDS.get(message.kind, ""),
             user=session.user, session=session.id, realm=session.realm.name,
             address="" if peer is None else peer.address, listener="" if peer is None else peer.listener,
@@ -98,7 +98,7 @@ class RejectionLog:
         address: str = "", logged: bool = False,
     ) -> None:  # fmt: skip
         """Record a message that a protocol adapter rejected or dropped without involving the core."""
-        self.note(
+        self.record(
             "request", label, text, name=name, kind=kinds.KINDS.get(kind, ""), address=address, listener=listener,
             user="" if identity is None else identity.user, realm="" if identity is None else identity.realm,
             logged=logged,
@@ -109,7 +109,7 @@ class RejectionLog:
         if reason not in ORDINARY:
             who = {} if session is None else {"user": session.user, "session": session.id, "realm": session.realm.name}
             name = kinds.CLOSE_REASONS[reason][0]
-            self.note("connection", name, text, address=peer.address, listener=peer.listener, logged=False, **who)
+            self.record("connection", name, text, address=peer.address, listener=peer.listener, logged=False, **who)
 
     def arrival(self, address: str, listener: str, reason: int) -> None:
         """Record a connection that admission control closed immediately."""
@@ -117,23 +117,23 @@ class RejectionLog:
             kinds.LIMIT: "too many connections, from this address or in total",
             kinds.UNAUTHORIZED: "this address may not connect (see the listener's allow and deny settings)",
         }.get(reason, "the node is stopping")
-        self.note("connection", kinds.CLOSE_REASONS[reason][0], text, address=address, listener=listener)
+        self.record("connection", kinds.CLOSE_REASONS[reason][0], text, address=address, listener=listener)
 
     def key(self, address: str, text: str) -> None:
         """Record an invalid API key."""
-        self.note("key", "unauthenticated", text, address=address)
+        self.record("key", "unauthenticated", text, address=address)
 
     def page(self, listener: str) -> Callable[[str, str, str], None]:
         """Return a callback that records the cross-origin requests rejected by ``listener``."""
 
         def note(address: str, origin: str, text: str) -> None:
-            self.note("page", "unauthorized", text, name=origin, address=address, listener=listener)
+            self.record("page", "unauthorized", text, name=origin, address=address, listener=listener)
 
         return note
 
-    def note(
-        self, what: What, label: str, text: str, *, name: str = "", kind: str = "", user: str = "", session: str = "",
-        realm: str = "", address: str = "", listener: str = "", logged: bool = False,
+    def record(
+        self, what: RejectionKind, label: str, text: str, *, name: str = "", kind: str = "", user: str = "",
+        session: str = "", realm: str = "", address: str = "", listener: str = "", logged: bool = False,
     ) -> None:  # fmt: skip
         """Record a rejection.
 
@@ -159,14 +159,14 @@ class RejectionLog:
             del self._rows[next(iter(self._rows))]
         self._rows[key] = RefusalShown(
             number=self._number, what=what, error=label, text=text, kind=kind, name=name,
-            cure=cure(what, label, text) if before is None else before.cure,
+            cure=suggest_fix(what, label, text) if before is None else before.cure,
             user=user, session=session, realm=realm, address=address, listener=listener,
             count=1 if before is None else before.count + 1, at_ms=now_ms,
             first_at_ms=now_ms if before is None else before.first_at_ms,
         )  # fmt: skip
 
 
-def cure(what: str, label: str, text: str) -> str:
+def suggest_fix(what: str, label: str, text: str) -> str:
     """Suggest how to fix a rejection, or return "" if there is no general advice."""
     if OWN in text:
         return "Choose another name."

@@ -43,21 +43,21 @@ class TimeSeries:
 
     def __init__(self, read: Callable[[], Sample]) -> None:
         self._read = read
-        self._before: Sample | None = None
+        self._previous: Sample | None = None
         self.seconds: deque[Sample] = deque(maxlen=SECONDS)
         self.minutes: deque[Sample] = deque(maxlen=MINUTES)
-        self._taken = 0
+        self._sample_count = 0
 
-    def take(self) -> None:
+    def record(self) -> None:
         """Record a sample. Call this once per second."""
         now = self._read()
-        before, self._before = self._before, now
+        before, self._previous = self._previous, now
         if before is None:
             return
         counted = [new - old for new, old in zip(now[:COUNTED], before[:COUNTED], strict=True)]
         self.seconds.append(Sample._make([*counted, *now[COUNTED:]]))
-        self._taken += 1
-        if self._taken % MINUTE == 0:
+        self._sample_count += 1
+        if self._sample_count % MINUTE == 0:
             self.minutes.append(_aggregate(list(self.seconds)[-MINUTE:]))
 
 

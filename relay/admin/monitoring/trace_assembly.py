@@ -49,18 +49,18 @@ class TraceFragment(Reply, frozen=True, kw_only=True, omit_defaults=True):
 class PendingFragment:
     """A fragment that is waiting for related fragments from other nodes."""
 
-    __slots__ = ("fragment", "more", "node", "used")
+    __slots__ = ("fragment", "merged", "node", "remote_fragments")
 
     def __init__(self, node: str, fragment: TraceFragment) -> None:
         self.node = node
         self.fragment = fragment
-        self.more: list[tuple[str, TraceFragment]] = []
-        self.used = False
+        self.remote_fragments: list[tuple[str, TraceFragment]] = []
+        self.merged = False
 
     @property
     def complete(self) -> bool:
         """True once every node that received the message has sent its fragment."""
-        return 0 < self.fragment.nodes <= len(self.more)
+        return 0 < self.fragment.nodes <= len(self.remote_fragments)
 
 
 class TraceAssembler:
@@ -70,7 +70,7 @@ class TraceAssembler:
         self._wheel = wheel
         self._wake = wake
         self._first: dict[str, PendingFragment] = {}
-        self._others: dict[str, list[PendingFragment]] = {}
+        self._unmatched: dict[str, list[PendingFragment]] = {}
         self._waiting = 0
         self.ready: deque[TraceShown] = deque()
         self.skipped = 0
@@ -87,10 +87,10 @@ class TraceAssembler:
 
     def _begin(self, pending: PendingFragment) -> None:
         for mark in pending.fragment.marks:
-            for other in self._others.pop(mark, ()):
-                if not other.used:
-                    other.used = True
-                    pending.more.append((other.node, other.fragment))
+            for other in self._unmatched.pop(mark, ()):
+                if not other.merged:
+                    other.merged = True
+                    pending.remote_fragments.append((other.node, other.fragment))
             self._first[mark] = pending
         if pending.complete:
             self._end(pending)
@@ -100,12 +100,12 @@ class TraceAssembler:
     def _add(self, other: PendingFragment) -> None:
         found = next((self._first[mark] for mark in other.fragment.marks if mark in self._first), None)
         if found is not None:
-            found.more.append((other.node, other.fragment))
+            found.remote_fragments.append((other.node, other.fragment))
             if found.complete:
                 self._end(found)
             return
         for mark in other.fragment.marks:
-            self._others.setdefault(mark, []).append(other)
+            self._unmatched.setdefault(mark, []).append(other)
         self._wait(CALL_S if other.fragment.shown.kind == "call" else WAIT_S, lambda: self._end(other))
 
     def _wait(self, seconds: float, function: Callable[[], object]) -> None:
@@ -122,11 +122,11 @@ class TraceAssembler:
         for mark in pending.fragment.marks:
             if self._first.get(mark) is pending:
                 del self._first[mark]
-            left = [each for each in self._others.pop(mark, ()) if each is not pending and not each.used]
+            left = [each for each in self._unmatched.pop(mark, ()) if each is not pending and not each.merged]
             if left:
-                self._others[mark] = left
-        if not pending.used:
-            pending.used = True
+                self._unmatched[mark] = left
+        if not pending.merged:
+            pending.merged = True
             self._show(pending)
 
     def _show(self, pending: PendingFragment) -> None:
@@ -136,11 +136,13 @@ class TraceAssembler:
             self.skipped += 1
             return
         steps = _steps_of(pending.node, pending.fragment)
-        remote = [step for other in pending.more for step in _steps_of(*other)]
+        remote = [step for other in pending.remote_fragments for step in _steps_of(*other)]
         # Insert the remote steps where the message left the first node, so that the reply comes after them.
         index = max((at for at, each in enumerate(steps, 1) if each.step in ("nodes", "stored")), default=len(steps))
         steps[index:index] = remote
-        skipped = pending.fragment.shown.skipped + sum(fragment.shown.skipped for _, fragment in pending.more)
+        skipped = pending.fragment.shown.skipped + sum(
+            fragment.shown.skipped for _, fragment in pending.remote_fragments
+        )
         self.ready.append(
             structs.replace(pending.fragment.shown, node=pending.node, steps=tuple(steps), skipped=skipped)
         )

@@ -24,9 +24,9 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from relay import errors
-from relay.admin.auth import TICKET, ApiKeyAuthenticator, traced
+from relay.admin.auth import TICKET, ApiKeyAuthenticator, with_trace_context
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.handlers.bodies import whole
+from relay.admin.handlers.bodies import floats_to_ints
 from relay.admin.rest import problems
 from relay.admin.schema.base import Operation, Reply
 from relay.admin.schema.catalog import OPERATIONS
@@ -57,7 +57,7 @@ CODECS: Final = {
 }  # fmt: skip
 """Message codecs by content type. Other types are treated as raw bytes."""
 
-Answering = Coroutine[Any, Any, Response]
+PendingResponse = Coroutine[Any, Any, Response]
 
 
 @cache
@@ -84,37 +84,37 @@ class RestApi:
         """Return the API's routes, for a ``Site``. If ``openapi`` is true, also serve the OpenAPI document."""
         found = [self._route("GET", "openapi.json", _serve_openapi)] if openapi else []
         for operation in OPERATIONS.values():
-            post = partial(self._from_body, operation)
+            post = partial(self._handle_post, operation)
             found.append(self._route("POST", operation.name, post))
             if operation.reads:
-                found.append(self._route("GET", operation.name, partial(self._from_query, operation)))
+                found.append(self._route("GET", operation.name, partial(self._handle_get, operation)))
             if operation.name in SHORT:
-                found.append(self._route("POST", f"{operation.name}/*", partial(self._short, operation)))
+                found.append(self._route("POST", f"{operation.name}/*", partial(self._handle_shorthand, operation)))
         found.append(self._route("POST", "login", self._login))
         found.append(self._route("POST", "ticket", self._ticket))
         found.append(self._route("", "*", self._unknown))
         return found
 
     def _route(self, method: str, path: str, handler: Handler) -> Route:
-        return Route(method, PREFIX + path, handler, self._limits, problems.answer)
+        return Route(method, PREFIX + path, handler, self._limits, problems.from_http_error)
 
     # --- route handlers ------------------------------------------------------------------------------------------
 
-    def _from_body(self, operation: Operation[Any, Any], request: Request) -> Answering:
+    def _handle_post(self, operation: Operation[Any, Any], request: Request) -> PendingResponse:
         """Handle a POST whose body is the encoded request."""
         if request.media_type in MSGPACK:
-            return self._answer(operation, request, partial(msgspec.msgpack.decode, type=operation.request), True)
-        return self._answer(operation, request, lambda data: _read(operation.request, data or b"{}"))
+            return self._respond(operation, request, partial(msgspec.msgpack.decode, type=operation.request), True)
+        return self._respond(operation, request, lambda data: _read(operation.request, data or b"{}"))
 
-    def _from_query(self, operation: Operation[Any, Any], request: Request) -> Answering:
+    def _handle_get(self, operation: Operation[Any, Any], request: Request) -> PendingResponse:
         """Handle a GET whose query string holds the request."""
 
         def read(data: bytes) -> Any:
             return msgspec.convert(_parameters(request.query, operation.request), operation.request, strict=False)
 
-        return self._answer(operation, request, read)
+        return self._respond(operation, request, read)
 
-    def _short(self, operation: Operation[Any, Any], request: Request) -> Answering:
+    def _handle_shorthand(self, operation: Operation[Any, Any], request: Request) -> PendingResponse:
         """Handle a request such as ``publish/CHANNEL``, where the path names the target and the body is the message."""
         path_field = SHORT[operation.name]
 
@@ -132,15 +132,15 @@ class RestApi:
                 {**fields, path_field: request.rest, "data": data, "codec": codec}, operation.request, strict=False
             )
 
-        return self._answer(operation, request, read)
+        return self._respond(operation, request, read)
 
-    async def _answer(
+    async def _respond(
         self, operation: Operation[Any, Any], request: Request, read: Callable[[bytes], Any], packed: bool = False
     ) -> Response:
         """Run an operation and encode its reply. The caller is authenticated before the body is read."""
         found = self.keys.caller(request)
         caller = found if isinstance(found, Caller) else await found
-        caller = traced(caller, request)
+        caller = with_trace_context(caller, request)
         data = request.at_once()  # Most bodies have already arrived, which saves a coroutine.
         if data is None:
             data = await request.read()
@@ -150,11 +150,11 @@ class RestApi:
                 return events(_events(self.keys.while_valid(caller, replies)))
             reply = await self._dispatcher.execute(operation, read(data), caller)
         except msgspec.ValidationError as error:
-            return problems.of_validation_error(error, operation.request)
+            return problems.from_validation_error(error, operation.request)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise HttpError(400, f"the body is not {'MessagePack' if packed else 'JSON'}: {error}") from None
         except errors.RelayError as error:
-            return problems.of_error(error)
+            return problems.from_error(error)
         if packed:
             return Response(msgspec.msgpack.encode(reply), headers=[(b"Content-Type", MSGPACK[0]), NO_STORE])
         return Response(msgspec.json.encode(reply) + b"\n", headers=[JSON, NO_STORE])
@@ -163,7 +163,7 @@ class RestApi:
         """Exchange the caller's API key for a temporary one."""
         found = self.keys.caller(request)
         caller = found if isinstance(found, Caller) else await found
-        answer = {"key": self.keys.login(caller, request), "who": caller.who, "may": sorted(caller.permissions)}
+        answer = {"key": self.keys.login(caller, request), "who": caller.name, "may": sorted(caller.permissions)}
         return Response(msgspec.json.encode(answer) + b"\n", headers=[JSON, NO_STORE])
 
     async def _ticket(self, request: Request) -> Response:
@@ -205,7 +205,7 @@ def _read(request_type: type[msgspec.Struct], data: bytes) -> Any:
     except msgspec.ValidationError as error:
         if not str(error).startswith("Expected `int") or "got `float`" not in str(error):
             raise
-        return msgspec.convert(whole(msgspec.json.decode(data)), request_type)
+        return msgspec.convert(floats_to_ints(msgspec.json.decode(data)), request_type)
 
 
 def _parameters(query: str, request_type: type[msgspec.Struct]) -> dict[str, str]:

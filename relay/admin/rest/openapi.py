@@ -19,7 +19,7 @@ from relay.util.version import release
 
 Schema = dict[str, Any]
 TEMPLATE: Final = "#/components/schemas/{name}"
-ABOUT: Final = (
+DESCRIPTION: Final = (
     "Send messages through a relay node, and inspect and manage it. Every operation takes an object and returns one. "
     "Errors are problem details (RFC 9457)."
 )
@@ -30,35 +30,35 @@ PARAMETER_CHARS_MAX: Final = 4096
 """The length limit for query parameters. A field that allows longer values is not offered as a parameter."""
 
 
-def _given(*names: str) -> Schema:
+def _requires(*names: str) -> Schema:
     """Return a schema that requires every field in ``names`` to be present and non-empty."""
     return {"required": list(names), "properties": {each: {"minLength": 1} for each in names}}
 
 
-def _stored(level: int) -> Schema:
+def _min_level_schema(level: int) -> Schema:
     return {"required": ["level"], "properties": {"level": {"type": "integer", "minimum": level}}}
 
 
-_TO_INBOX: Final = {**_given("user"), "not": {"anyOf": [_given("session"), _given("device")]}}
+_TO_INBOX: Final = {**_requires("user"), "not": {"anyOf": [_requires("session"), _requires("device")]}}
 _EVERYBODY: Final[Schema] = {"required": ["everybody"], "properties": {"everybody": {"const": True}}}
-_WHICH: Final[Schema] = {"anyOf": [*(_given(each) for each in Sessions.__struct_fields__), _EVERYBODY]}
+_WHICH: Final[Schema] = {"anyOf": [*(_requires(each) for each in Sessions.__struct_fields__), _EVERYBODY]}
 _ONE: Final = ("user", "session", "device")
 _SEVERAL: Final[Schema] = {
     "anyOf": [
-        *(_given("queue", each) for each in _ONE),
-        {"allOf": [_EVERYBODY, {"anyOf": [_given(each) for each in ("queue", *_ONE)]}]},
+        *(_requires("queue", each) for each in _ONE),
+        {"allOf": [_EVERYBODY, {"anyOf": [_requires(each) for each in ("queue", *_ONE)]}]},
     ]
 }
 """Matches a push with conflicting targets."""
 RULES: Final[dict[str, Schema]] = {
     "session.end": _WHICH,
     "session.refresh": _WHICH,
-    "token.revoke": {"oneOf": [_given("token"), _given("user")]},
+    "token.revoke": {"oneOf": [_requires("token"), _requires("user")]},
     "push": {
         "allOf": [
-            {"if": _stored(2), "then": _given("idempotency_key")},
-            {"if": _stored(1), "then": {"anyOf": [_given("queue"), _TO_INBOX]}},
-            {"if": _given("device"), "then": _given("user")},
+            {"if": _min_level_schema(2), "then": _requires("idempotency_key")},
+            {"if": _min_level_schema(1), "then": {"anyOf": [_requires("queue"), _TO_INBOX]}},
+            {"if": _requires("device"), "then": _requires("user")},
             {"not": _SEVERAL},
         ]
     }
@@ -105,11 +105,13 @@ def document(short: Mapping[str, str]) -> bytes:
             path["get"] = _get(operation, schema, reply_schema)
         if operation.name in short:
             path_field = short[operation.name]
-            paths[f"/{operation.name}/{{{path_field}}}"] = {"post": _short(operation, path_field, reply_schema)}
+            paths[f"/{operation.name}/{{{path_field}}}"] = {
+                "post": _shorthand_operation(operation, path_field, reply_schema)
+            }
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",
-            "info": {"title": "relay", "version": release(), "description": ABOUT},
+            "info": {"title": "relay", "version": release(), "description": DESCRIPTION},
             "servers": [{"url": "/api/v1"}],
             "security": [{"key": []}, {}],
             "paths": paths,
@@ -121,7 +123,7 @@ def document(short: Mapping[str, str]) -> bytes:
     )
 
 
-def _common(operation: Operation[Any, Any], reply_schema: Schema, suffix: str = "") -> Schema:
+def _common_fields(operation: Operation[Any, Any], reply_schema: Schema, suffix: str = "") -> Schema:
     content = {"application/json": {"schema": reply_schema}, "application/msgpack": {"schema": reply_schema}}
     problem = {"application/problem+json": {"schema": {"$ref": TEMPLATE.format(name=Problem.__name__)}}}
     return {
@@ -146,7 +148,7 @@ def _post(operation: Operation[Any, Any], schema: Schema, request_schema: Schema
         "required": needed,
         "content": {"application/json": media, "application/msgpack": {"schema": request_schema}},
     }
-    return {**_common(operation, reply_schema), "requestBody": body}
+    return {**_common_fields(operation, reply_schema), "requestBody": body}
 
 
 def _get(operation: Operation[Any, Any], schema: Schema, reply_schema: Schema) -> Schema:
@@ -155,13 +157,13 @@ def _get(operation: Operation[Any, Any], schema: Schema, reply_schema: Schema) -
         for name, each in schema["properties"].items()
         if each.get("type") != "object" and each.get("maxLength", 0) <= PARAMETER_CHARS_MAX
     ]
-    return {**_common(operation, reply_schema, ".get"), "parameters": parameters}
+    return {**_common_fields(operation, reply_schema, ".get"), "parameters": parameters}
 
 
-def _short(operation: Operation[Any, Any], path_field: str, reply_schema: Schema) -> Schema:
+def _shorthand_operation(operation: Operation[Any, Any], path_field: str, reply_schema: Schema) -> Schema:
     example = EXAMPLES[operation.name]["body"]
     return {
-        **_common(operation, reply_schema, ".short"),
+        **_common_fields(operation, reply_schema, ".short"),
         "parameters": [
             {"name": path_field, "in": "path", "required": True, "schema": {"type": "string", **NAME_SCHEMA}}
         ],

@@ -56,13 +56,13 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     at: str = ""
 
 
-def answer(refused: HttpError) -> Response:
+def from_http_error(refused: HttpError) -> Response:
     """Return the response for an HTTP-level error."""
     problem = Problem(title=_title(refused.status), status=int(refused.status), detail=refused.message)
     return _response(problem, refused.headers)
 
 
-def of_error(error: errors.RelayError) -> Response:
+def from_error(error: errors.RelayError) -> Response:
     """Return the response for a protocol error."""
     return _response(problem_of(error))
 
@@ -77,7 +77,7 @@ def problem_of(error: errors.RelayError) -> Problem:
     )  # fmt: skip
 
 
-def of_validation_error(error: msgspec.ValidationError, request_type: type[msgspec.Struct]) -> Response:
+def from_validation_error(error: msgspec.ValidationError, request_type: type[msgspec.Struct]) -> Response:
     """Return the response for a request that failed validation."""
     return _response(validation_problem(error, request_type))
 
@@ -88,7 +88,7 @@ def validation_problem(error: msgspec.ValidationError, request_type: type[msgspe
     if detail.startswith("Expected `str` matching regex"):
         detail = next((words for regex, words in WORDS.items() if repr(regex)[1:-1] in detail), detail)
     if word := _ENUM.fullmatch(detail):
-        detail = f"{_expected(str(error), request_type)} is expected, not {word[1]}"
+        detail = f"{_allowed_values(str(error), request_type)} is expected, not {word[1]}"
     unknown = _UNKNOWN.match(detail)
     if unknown is not None and not at:
         fields = request_type.__struct_fields__
@@ -101,19 +101,19 @@ def validation_problem(error: msgspec.ValidationError, request_type: type[msgspe
     )  # fmt: skip
 
 
-def _expected(message: str, request_type: type[msgspec.Struct]) -> str:
+def _allowed_values(message: str, request_type: type[msgspec.Struct]) -> str:
     """Describe the values allowed at the location of an "Invalid enum value" error."""
     match = _AT.fullmatch(message)
     kinds = _kinds(inspect.type_info(request_type))
     for name in [] if match is None else _STEP.findall(match["at"]):
-        kinds = _inside(kinds, name)
+        kinds = _child_types(kinds, name)
     if match is not None and match["key"]:
         kinds = [inner for each in kinds if isinstance(each, inspect.DictType) for inner in _kinds(each.key_type)]
     words = [str(word) for each in kinds if isinstance(each, inspect.LiteralType) for word in each.values if word]
     return f"one of {', '.join(words)}" if words else "a different value"
 
 
-def _inside(kinds: list[inspect.Type], name: str) -> list[inspect.Type]:
+def _child_types(kinds: list[inspect.Type], name: str) -> list[inspect.Type]:
     """Return the possible types of the struct field ``name``, or of the items of a list or dict."""
     found: list[inspect.Type] = []
     for each in kinds:

@@ -55,7 +55,7 @@ SAMPLES_MAX: Final = 120
 """The number of samples in a channel's or queue's time series: one every ``STEP_S`` seconds, for ten minutes."""
 TEXT_LETTERS_MAX: Final = 1000
 BASE64_PATTERN: Final = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)?$"
-PLACE: Final = r"^$|(^|-)0*[1-9a-f][0-9a-f]*$"
+SESSION_CURSOR_PATTERN: Final = r"^$|(^|-)0*[1-9a-f][0-9a-f]*$"
 """A regular expression for a cursor of ``session.list``.
 
 A cursor ends with the last part of a session ID, which is a non-zero hexadecimal counter.
@@ -98,11 +98,11 @@ def packed(number: int, about: str) -> Meta:
 class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """Base class of requests. They have no realm field, because a caller always acts in its own realm."""
 
-    def shown(self) -> Request:
+    def redacted(self) -> Request:
         """Return the request with any sensitive content removed, for logging."""
         return self
 
-    def needs(self) -> Permission | None:
+    def extra_permission(self) -> Permission | None:
         """Return the permission that this request needs in addition to the operation's permission, or None."""
         return None
 
@@ -110,14 +110,14 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, for
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
     """Base class of replies."""
 
-    def settled(self) -> Self:
+    def finalized(self) -> Self:
         """Return the final reply after merging. Subclasses override this to recompute derived fields."""
         return self
 
 
 ONE_OF_ALL: Final = field(90, "only this node, by its number in `cluster.show`; empty: all nodes")
-ANOTHER: Final = field(90, "another node, by its number in `cluster.show`; empty: this one")
-ANOTHER_OR_ALL: Final = field(90, "another node, by its number in `cluster.show`, or `all`; empty: this one")
+NODE_FIELD: Final = field(90, "another node, by its number in `cluster.show`; empty: this one")
+NODE_OR_ALL_FIELD: Final = field(90, "another node, by its number in `cluster.show`, or `all`; empty: this one")
 """Annotations for the ``node`` field of a request."""
 NODE: Final = field(90, "the node it is on, by its number in `cluster.show`; empty on a standalone node")
 NODES: Final = field(90, "the nodes it is on, by their numbers in `cluster.show`; empty on a standalone node", "all")

@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal, Self
 
 import msgspec
 
-from relay.admin.schema.base import ANOTHER, Operation, Reply, Request, field
+from relay.admin.schema.base import NODE_FIELD, Operation, Reply, Request, field
 
 OVER_S_DEFAULT: Final = 30.0
 OVER_S_MAX: Final = 86_400.0
@@ -26,19 +26,19 @@ class StartDrain(Request, frozen=True, kw_only=True):
             "a load balancer", pattern=ADDRESS, max_length=1000,
         ),
     ] = ""  # fmt: skip
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class ShowDrain(Request, frozen=True, kw_only=True):
     """Request for the progress of a drain."""
 
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class CancelDrain(Request, frozen=True, kw_only=True):
     """Request to cancel a drain and accept clients again."""
 
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class DrainShown(Reply, frozen=True, kw_only=True):
@@ -56,7 +56,7 @@ class DrainShown(Reply, frozen=True, kw_only=True):
         int, field(6, "disconnected sessions that can still be resumed, on this node or another", "sum")
     ] = 0
 
-    def settled(self) -> Self:
+    def finalized(self) -> Self:
         """Set the state from the number of clients left on all workers, because some workers finish before others."""
         if self.state == "open":
             return self

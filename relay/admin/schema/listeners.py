@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import structs
 
-from relay.admin.schema.base import ANOTHER, Operation, Reply, Request, field
+from relay.admin.schema.base import NODE_FIELD, Operation, Reply, Request, field
 
 STOP_S_MAX: Final = 3600.0
 PLAIN: Final = ("name", "address", "transport", "protocols", "realm")
@@ -16,7 +16,7 @@ PLAIN: Final = ("name", "address", "transport", "protocols", "realm")
 class ListListeners(Request, frozen=True, kw_only=True):
     """Request for all listeners, including stopped ones."""
 
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class StartListener(Request, frozen=True, kw_only=True):
@@ -32,9 +32,9 @@ class StartListener(Request, frozen=True, kw_only=True):
             "such as {address: tcp:9000, protocols: [relay]}",
         ),
     ] = None  # fmt: skip
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
-    def shown(self) -> StartListener:
+    def redacted(self) -> StartListener:
         """Mask the settings that may hold a key or password. Settings given as text are masked entirely."""
         settings = self.settings
         if isinstance(settings, dict):
@@ -51,7 +51,7 @@ class StopListener(Request, frozen=True, kw_only=True):
     over_s: Annotated[
         float, field(2, "spread the reconnects over this many seconds", ge=0, le=STOP_S_MAX)
     ] = 5.0
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class ListenerState(Reply, frozen=True, kw_only=True):

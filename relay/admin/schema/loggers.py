@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from relay.admin.schema.base import ANOTHER, Operation, Reply, Request, field
+from relay.admin.schema.base import NODE_FIELD, Operation, Reply, Request, field
 from relay.config.node import Level
 
 LOGGER: Final = r"^$|^\w+(\.\w+)*$"
@@ -14,7 +14,7 @@ FOR_S_MAX: Final = 7 * 86_400.0
 class ListLoggers(Request, frozen=True, kw_only=True):
     """Request for the active log levels."""
 
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class SetLogger(Request, frozen=True, kw_only=True):
@@ -30,7 +30,7 @@ class SetLogger(Request, frozen=True, kw_only=True):
         float,
         field(3, "restore the configured level after this many seconds; 0: never", ge=0, le=FOR_S_MAX),
     ] = 0.0
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class ResetLogger(Request, frozen=True, kw_only=True):
@@ -39,7 +39,7 @@ class ResetLogger(Request, frozen=True, kw_only=True):
     logger: Annotated[
         str, field(1, "name of the logger; empty: the default level", pattern=LOGGER, max_length=255)
     ] = ""
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class LoggerShown(Reply, frozen=True, kw_only=True):

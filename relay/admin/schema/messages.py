@@ -29,7 +29,7 @@ class Content(Request, frozen=True, kw_only=True):
         field(7, "deduplicates retries in queues, inboxes and histories: a repeated key stores nothing new"),
     ] = ""
 
-    def shown(self) -> Content:
+    def redacted(self) -> Content:
         """Remove the body and metadata, for logging."""
         return structs.replace(self, body=UNSET, text=UNSET, data=UNSET, codec="raw", metadata={})
 
@@ -152,10 +152,10 @@ class Step(Request, frozen=True, kw_only=True):
     push: Annotated[Push | UnsetType, field(2, "a `push` request")] = UNSET
     call: Annotated[Call | UnsetType, field(3, "a `call` request")] = UNSET
 
-    def shown(self) -> Step:
+    def redacted(self) -> Step:
         """Remove the body and metadata, for logging."""
         given = {each: getattr(self, each) for each in self.__struct_fields__}
-        return Step(**{name: each.shown() for name, each in given.items() if each is not UNSET})
+        return Step(**{name: each.redacted() for name, each in given.items() if each is not UNSET})
 
 
 class Batch(Request, frozen=True, kw_only=True):
@@ -163,9 +163,9 @@ class Batch(Request, frozen=True, kw_only=True):
 
     steps: Annotated[tuple[Step, ...], field(1, "the requests", max_length=MANY_MAX)]
 
-    def shown(self) -> Batch:
+    def redacted(self) -> Batch:
         """Remove the bodies and metadata, for logging."""
-        return Batch(steps=tuple(each.shown() for each in self.steps))
+        return Batch(steps=tuple(each.redacted() for each in self.steps))
 
 
 class Stepped(Reply, frozen=True, kw_only=True, omit_defaults=True):

@@ -7,9 +7,9 @@ from typing import Annotated, Final, Literal
 from msgspec import structs
 
 from relay.admin.schema.base import (
-    ANOTHER,
-    ANOTHER_OR_ALL,
     NODE,
+    NODE_FIELD,
+    NODE_OR_ALL_FIELD,
     ONE_OF_ALL,
     PAGE_DEFAULT,
     PAGE_MAX,
@@ -30,7 +30,7 @@ TEXT_MAX: Final = 100_000
 class ShowNode(Request, frozen=True, kw_only=True):
     """Request for a node's state."""
 
-    node: Annotated[str, ANOTHER_OR_ALL] = ""
+    node: Annotated[str, NODE_OR_ALL_FIELD] = ""
 
 
 class ListenerShown(Reply, frozen=True, kw_only=True):
@@ -74,7 +74,7 @@ class AskFigures(Request, frozen=True, kw_only=True):
     """Request for a node's recent statistics."""
 
     span: Annotated[Literal["minutes", "day"], field(1, "ten minutes by second, or a day by minute")] = "minutes"
-    node: Annotated[str, ANOTHER_OR_ALL] = ""
+    node: Annotated[str, NODE_OR_ALL_FIELD] = ""
 
 
 class PathCount(Reply, frozen=True, kw_only=True):
@@ -153,7 +153,7 @@ class AskLog(Request, frozen=True, kw_only=True):
     search: Annotated[str, field(2, "only lines that contain this; case does not matter")] = ""
     after: Annotated[int, field(3, "only lines after this one: `next` of the previous reply", ge=0, le=WHOLE_MAX)] = 0
     limit: Annotated[int, field(4, "at most this many of the newest lines", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class LineShown(Reply, frozen=True, kw_only=True):
@@ -176,7 +176,7 @@ class LogShown(Reply, frozen=True, kw_only=True):
 class ShowConfig(Request, frozen=True, kw_only=True):
     """Request for the active configuration."""
 
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class SettingShown(Reply, frozen=True, kw_only=True):
@@ -207,13 +207,13 @@ class CheckConfig(Request, frozen=True, kw_only=True):
         ),
     ] = ""  # fmt: skip
     format: Annotated[Literal["yaml", "toml"], field(2, "format of `text`; `yaml` also accepts JSON")] = "yaml"
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
-    def shown(self) -> CheckConfig:
+    def redacted(self) -> CheckConfig:
         """Remove the configuration text, which may contain secrets."""
         return structs.replace(self, text="")
 
-    def needs(self) -> Permission | None:
+    def extra_permission(self) -> Permission | None:
         """Require ``admin`` for a submitted configuration, because it can refer to files on the node."""
         return "admin" if self.text else None
 
@@ -221,7 +221,7 @@ class CheckConfig(Request, frozen=True, kw_only=True):
 class ReloadConfig(Request, frozen=True, kw_only=True):
     """Request to reload the configuration file."""
 
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class ConfigChanges(Reply, frozen=True, kw_only=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final, Literal
 
-from relay.admin.schema.base import ANOTHER, Operation, Reply, Request, field
+from relay.admin.schema.base import NODE_FIELD, Operation, Reply, Request, field
 from relay.config.proxy import WEIGHT_MAX
 
 POOL: Final = field(1, "name of the pool", min_length=1, max_length=255)
@@ -14,14 +14,14 @@ ADDRESS: Final = field(2, "HOST:PORT, unix:/PATH, tunnel:NAME or procedure:NAME"
 class ShowProxy(Request, frozen=True, kw_only=True):
     """Request for the state of the reverse proxy."""
 
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class GetProxyTable(Request, frozen=True, kw_only=True):
     """Request for the active routing table or an earlier version."""
 
     version: Annotated[int, field(1, "version number; 0: the active version", ge=0, le=2**31)] = 0
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class SetProxyTable(Request, frozen=True, kw_only=True):
@@ -33,7 +33,7 @@ class SetProxyTable(Request, frozen=True, kw_only=True):
     ]
     if_version: Annotated[int, field(2, "only if this version is active; 0: unconditionally", ge=0, le=2**31)] = 0
     check: Annotated[bool, field(3, "validate the table without applying it")] = False
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class AddProxyBackend(Request, frozen=True, kw_only=True):
@@ -42,7 +42,7 @@ class AddProxyBackend(Request, frozen=True, kw_only=True):
     pool: Annotated[str, POOL]
     backend: Annotated[str, ADDRESS]
     weight: Annotated[int, field(3, "its share of the requests", ge=1, le=WEIGHT_MAX)] = 1
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class NameProxyBackend(Request, frozen=True, kw_only=True):
@@ -50,14 +50,14 @@ class NameProxyBackend(Request, frozen=True, kw_only=True):
 
     pool: Annotated[str, POOL]
     backend: Annotated[str, ADDRESS]
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class RollBackProxy(Request, frozen=True, kw_only=True):
     """Request to restore an earlier routing table as a new version."""
 
     version: Annotated[int, field(1, "its number in `proxy.versions`", ge=0, le=2**31)]
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class ProxyBackend(Reply, frozen=True, kw_only=True):

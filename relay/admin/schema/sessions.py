@@ -12,7 +12,7 @@ from relay.admin.schema.base import (
     ONE_OF_ALL,
     PAGE_DEFAULT,
     PAGE_MAX,
-    PLACE,
+    SESSION_CURSOR_PATTERN,
     TEXT_LETTERS_MAX,
     FromNodes,
     Operation,
@@ -62,7 +62,7 @@ class ListSessions(Sessions, frozen=True, kw_only=True):
         Meta(
             description="continue after the previous page: its `next`",
             extra={"number": 21},
-            extra_json_schema={"pattern": PLACE},
+            extra_json_schema={"pattern": SESSION_CURSOR_PATTERN},
         ),
     ] = ""
     search: Annotated[
@@ -163,7 +163,7 @@ class SessionsChanged(FromNodes, frozen=True, kw_only=True):
     sessions: Annotated[int, field(1, "number of sessions", "sum")]
 
 
-def counted(session: str) -> tuple[int, str]:
+def session_counter(session: str) -> tuple[int, str]:
     """Return the tie-breaker for sessions that started at the same time: the counter at the end of the session ID."""
     prefix, _, number = session.rpartition("-")
     try:
@@ -176,7 +176,8 @@ LIST_SESSIONS: Final = Operation(
     name="session.list", about="List sessions, the newest first.",
     request=ListSessions, reply=SessionPage, permission="read", repeatable=True, nodes="all",
     pages=Pages(
-        rows="sessions", ranks={"newest": "started_at_ms", "waiting": "queued_bytes"}, tie=counted, whole=("waiting",)
+        rows="sessions", ranks={"newest": "started_at_ms", "waiting": "queued_bytes"}, tie=session_counter,
+        whole=("waiting",)
     ),
 )  # fmt: skip
 SHOW_SESSION: Final = Operation(

@@ -52,7 +52,7 @@ class ClusterStatus(FromNodes, frozen=True, kw_only=True):
     troubles: Annotated[tuple[str, ...], field(2, "a description of each problem")] = ()
     views: Annotated[tuple[View, ...], field(3, "each node's view of the cluster", "all")] = ()
 
-    def settled(self) -> Self:
+    def finalized(self) -> Self:
         """Check the merged views and fill in ``well`` and ``troubles``."""
         views = {each.node: each.sees for each in self.views}
         silent = [f"node {each.node} does not answer: {each.why}" for each in self.missing]
@@ -61,11 +61,11 @@ class ClusterStatus(FromNodes, frozen=True, kw_only=True):
             for view in self.views
             for each in view.health.problems
         ]
-        found = tuple(dict.fromkeys([*silent, *reported, *_of_links(views), *_of_groups(views)]))
+        found = tuple(dict.fromkeys([*silent, *reported, *_link_problems(views), *_all_group_problems(views)]))
         return structs.replace(self, well=not found, troubles=found)
 
 
-def _of_links(views: dict[str, ClusterShown]) -> Iterator[str]:
+def _link_problems(views: dict[str, ClusterShown]) -> Iterator[str]:
     for node, shown in views.items():
         seen = {each.node: each for each in shown.nodes}
         for other in views.keys() - {node}:
@@ -73,10 +73,10 @@ def _of_links(views: dict[str, ClusterShown]) -> Iterator[str]:
             if link is None or not link.up:
                 yield f"node {node} does not reach node {other}"
             elif link.via and link.address:
-                yield f"node {node} has no direct link to node {other}: messages go through {_listed(link.via)}"
+                yield f"node {node} has no direct link to node {other}: messages go through {_join(link.via)}"
 
 
-def _of_groups(views: dict[str, ClusterShown]) -> Iterator[str]:
+def _all_group_problems(views: dict[str, ClusterShown]) -> Iterator[str]:
     """Yield a description of each problem with the Raft groups.
 
     Every node's view is checked, because each node uses its own list of members to count votes.
@@ -93,9 +93,9 @@ def _of_groups(views: dict[str, ClusterShown]) -> Iterator[str]:
             yield f"node {node} is running but is not a member of the cluster: it was removed, or not added yet"
         else:
             if lacking := sorted(numbers - groups[node].keys()):
-                yield f"node {node} does not have the groups {_listed(lacking)} yet"
+                yield f"node {node} does not have the groups {_join(lacking)} yet"
             for group in groups[node].values():
-                yield from _of_group(node, group, keys)
+                yield from _group_problems(node, group, keys)
     for number in sorted(numbers):
         copies = {node: each[number] for node, each in groups.items() if number in each}
         committed = max(each.committed for each in copies.values())
@@ -104,7 +104,7 @@ def _of_groups(views: dict[str, ClusterShown]) -> Iterator[str]:
                 yield f"node {node} is {committed - copy.applied} entries behind in group {number}"
 
 
-def _of_group(node: str, group: GroupSeen, keys: GroupSeen) -> Iterator[str]:
+def _group_problems(node: str, group: GroupSeen, keys: GroupSeen) -> Iterator[str]:
     where = f"group {group.group} on node {node}"
     if not group.voters:
         yield f"{where} is waiting for its first snapshot"
@@ -112,12 +112,12 @@ def _of_group(node: str, group: GroupSeen, keys: GroupSeen) -> Iterator[str]:
     if not group.leader:
         yield f"{where} has no leader and cannot accept writes"
     if replaced := sorted({*group.voters, *group.outgoing} - set(keys.voters)):
-        yield f"{where} still counts node {_listed(replaced)}, which is no longer a voter: do not stop another node yet"
+        yield f"{where} still counts node {_join(replaced)}, which is no longer a voter: do not stop another node yet"
     if new := sorted(set(keys.voters) - set(group.voters)):
-        yield f"{where} does not count the voter {_listed(new)} yet: do not stop another node yet"
+        yield f"{where} does not count the voter {_join(new)} yet: do not stop another node yet"
 
 
-def _listed(numbers: Iterable[object]) -> str:
+def _join(numbers: Iterable[object]) -> str:
     return ", ".join(map(str, numbers))
 
 

@@ -42,7 +42,7 @@ class CheckToken(Request, frozen=True, kw_only=True):
 
     token: Annotated[str, field(1, "the token")]
 
-    def shown(self) -> CheckToken:
+    def redacted(self) -> CheckToken:
         """Mask the token, for logging."""
         return structs.replace(self, token="…")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from relay.admin.schema.base import ANOTHER, NODE, ONE_OF_ALL, FromNodes, Operation, Reply, Request, field, name
+from relay.admin.schema.base import NODE, NODE_FIELD, ONE_OF_ALL, FromNodes, Operation, Reply, Request, field, name
 
 
 class ListTunnels(Request, frozen=True, kw_only=True):
@@ -48,7 +48,7 @@ class OpenTunnel(Request, frozen=True, kw_only=True):
     target: Annotated[str, name(4, "`PORT` or `HOST:PORT`, seen from the client", True)]
     device: Annotated[str, name(5, "only this device of the user")] = ""
     port: Annotated[int, field(6, "the node's port for tcp and udp; 0: any", ge=0, le=65_535)] = 0
-    node: Annotated[str, ANOTHER] = ""
+    node: Annotated[str, NODE_FIELD] = ""
 
 
 class TunnelOpened(Reply, frozen=True, kw_only=True):

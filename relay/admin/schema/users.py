@@ -75,7 +75,7 @@ class UserSeen(FromNodes, frozen=True, kw_only=True):
     inbox: Annotated[int, field(5, "messages waiting in the inbox", "sum")]
     inbox_dead: Annotated[int, field(6, "dead letters in the inbox", "sum")]
 
-    def settled(self) -> UserSeen:
+    def finalized(self) -> UserSeen:
         """Clear the last-seen time if the user is online on any node."""
         return structs.replace(self, last_seen_at_ms=0) if self.online else self
 

@@ -27,7 +27,7 @@ log = Logger(namespace="relay.cluster.candidacy")
 State = Literal["busy", "standby", "on-duty", "out"]
 BUSY: Final = "busy"
 STANDBY: Final = "standby"
-ON_DUTY: Final = "on-duty"
+ELECTED: Final = "on-duty"
 OUT: Final = "out"
 
 Token = tuple[int, int]
@@ -50,7 +50,7 @@ class Candidacy:
         self.state: State = BUSY
         self.duty = ""
         self.token: Token | None = None
-        self._changed = changed
+        self._on_change = changed
         self._leave = leave
 
     def give_up(self) -> Deferred[None]:
@@ -62,6 +62,6 @@ class Candidacy:
             return
         self.state, self.duty, self.token = state, duty, token
         try:
-            self._changed(self)
+            self._on_change(self)
         except APPLICATION_EXCEPTIONS:  # a bug in one callback must not keep the other candidates from being notified
             log.failure("a callback of {election!r} failed in state {state}", election=self.election, state=state)

@@ -23,7 +23,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from zope.interface import implementer
 
-from relay.cluster.coordination.candidacy import BUSY, ON_DUTY, OUT, STANDBY, Candidacy
+from relay.cluster.coordination.candidacy import BUSY, ELECTED, OUT, STANDBY, Candidacy
 from relay.cluster.kv.elections import check_election
 from relay.errors import BadName, Conflict, LimitExceeded, RemoteProtocolError
 from relay.interfaces import ICandidacy, IElections
@@ -50,12 +50,12 @@ class CandidateHeartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_un
 class _RemoteCandidate:
     """The last known state of another candidate."""
 
-    __slots__ = ("epoch", "heard_at_s", "on_duty")
+    __slots__ = ("epoch", "is_leader", "last_heartbeat_s")
 
     def __init__(self, epoch: int, on_duty: bool, heard_at_s: float) -> None:
         self.epoch = epoch
-        self.on_duty = on_duty
-        self.heard_at_s = heard_at_s
+        self.is_leader = on_duty
+        self.last_heartbeat_s = heard_at_s
 
 
 class _Election:
@@ -63,7 +63,7 @@ class _Election:
 
     def __init__(self, candidacy: Candidacy, now_s: float) -> None:
         self.candidacy = candidacy
-        self.others: dict[str, _RemoteCandidate] = {}
+        self.rivals: dict[str, _RemoteCandidate] = {}
         self.epoch = 0  # the highest epoch seen or used
         self.listening_since_s = now_s
 
@@ -107,22 +107,22 @@ class HeartbeatElections:
             raise Conflict(f"{self.candidate} is already a candidate of {election}")
         if len(self._elections) >= self._candidacies_max:
             raise LimitExceeded(f"at most {self._candidacies_max} candidacies per node (cluster.keys.candidacies_max)")
-        candidacy = Candidacy(election, value, changed, self._give_up)
+        candidacy = Candidacy(election, value, changed, self._withdraw)
         race = self._elections[election] = _Election(candidacy, self._clock.seconds())
         self._broadcast(race)
         if self._tick is None:
-            self._tick = self._clock.callLater(self._interval_s, self._beat)
+            self._tick = self._clock.callLater(self._interval_s, self._send_heartbeats)
         return candidacy
 
     def stop(self) -> Deferred[None]:
         for race in list(self._elections.values()):
-            self._give_up(race.candidacy)
+            self._withdraw(race.candidacy)
         if self._tick is not None:
             self._tick.cancel()
             self._tick = None
         return succeed(None)
 
-    def _give_up(self, candidacy: Candidacy) -> Deferred[None]:
+    def _withdraw(self, candidacy: Candidacy) -> Deferred[None]:
         race = self._elections.get(candidacy.election)
         if race is not None and race.candidacy is candidacy:
             del self._elections[candidacy.election]
@@ -142,14 +142,14 @@ class HeartbeatElections:
         if race is None or beat.candidate == self.candidate:
             return
         if beat.state == OUT:
-            race.others.pop(beat.candidate, None)
-        elif beat.candidate in race.others or len(race.others) < OTHERS_MAX:
-            race.others[beat.candidate] = _RemoteCandidate(beat.epoch, beat.state == ON_DUTY, self._clock.seconds())
+            race.rivals.pop(beat.candidate, None)
+        elif beat.candidate in race.rivals or len(race.rivals) < OTHERS_MAX:
+            race.rivals[beat.candidate] = _RemoteCandidate(beat.epoch, beat.state == ELECTED, self._clock.seconds())
         race.epoch = max(race.epoch, beat.epoch)
         self._update_leader(race)
 
-    def _beat(self) -> None:
-        self._tick = self._clock.callLater(self._interval_s, self._beat) if self._elections else None
+    def _send_heartbeats(self) -> None:
+        self._tick = self._clock.callLater(self._interval_s, self._send_heartbeats) if self._elections else None
         for race in list(self._elections.values()):
             self._update_leader(race)
             self._broadcast(race)
@@ -167,9 +167,9 @@ class HeartbeatElections:
         """Determine the leader from the heartbeats received, and update the candidacy."""
         now_s = self._clock.seconds()
         candidacy = race.candidacy
-        for name in [name for name, each in race.others.items() if now_s - each.heard_at_s >= self._timeout_s]:
-            del race.others[name]
-        claims = [(-each.epoch, name) for name, each in race.others.items() if each.on_duty]
+        for name in [name for name, each in race.rivals.items() if now_s - each.last_heartbeat_s >= self._timeout_s]:
+            del race.rivals[name]
+        claims = [(-each.epoch, name) for name, each in race.rivals.items() if each.is_leader]
         if candidacy.token is not None:
             claims.append((-candidacy.token[0], self.candidate))
         if claims:
@@ -179,9 +179,9 @@ class HeartbeatElections:
                 candidacy.become(STANDBY, first)
         elif now_s - race.listening_since_s < self._timeout_s:
             candidacy.become(BUSY)  # there may be a leader whose heartbeat has not arrived yet
-        elif min([self.candidate, *race.others]) == self.candidate:
+        elif min([self.candidate, *race.rivals]) == self.candidate:
             race.epoch += 1
-            candidacy.become(ON_DUTY, self.candidate, (race.epoch, 0))
+            candidacy.become(ELECTED, self.candidate, (race.epoch, 0))
             self._broadcast(race)
         else:
             candidacy.become(BUSY)

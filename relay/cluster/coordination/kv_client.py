@@ -105,10 +105,10 @@ class KeyValueClient:
         self._watches_max = watches_max
         self._session: _Session | None = None
         self._opening = False
-        self._opened: dict[Deferred[None], None] = {}  # writes waiting for the session to open
+        self._session_waiters: dict[Deferred[None], None] = {}  # writes waiting for the session to open
         self._writes = 0
         self._listeners: dict[Listener, str] = {}
-        machine.changed = self._changed
+        machine.on_change = self._changed
 
     @property
     def state(self) -> KeyValueState:
@@ -133,7 +133,7 @@ class KeyValueClient:
         until_s = self.clock.seconds() + self._write_timeout_s
         while True:
             session = self._session or await self._open_session(until_s)
-            if session.kept >= self.state.limits.session_results_max:
+            if session.unacknowledged_count >= self.state.limits.session_results_max:
                 # One slow write forces the state to retain all later results, and it would reject more. Switch to a new
                 # session; the writes in flight finish on the old one.
                 if self._session is session:
@@ -143,7 +143,7 @@ class KeyValueClient:
             try:
                 result, repeated = await self._command(operation, session.id, seq, session.acknowledged, until_s)
             finally:
-                session.answered(seq)
+                session.mark_finished(seq)
             if result.error != "no_session":
                 return check(result, repeated)
             # This node's session was evicted. This attempt was not applied, but an earlier one may have been.
@@ -192,13 +192,13 @@ class KeyValueClient:
     async def _open_session(self, until_s: float) -> _Session:
         while self._session is None:
             if self._opening:
-                if len(self._opened) + 1 >= self._writes_max:
+                if len(self._session_waiters) + 1 >= self._writes_max:
                     raise errors.Full(
                         f"{self._writes_max} writes are waiting for this node's session (cluster.keys.writes_max)"
                     )
                 # The write that is opening it started earlier with the same timeout, so this wait is bounded.
-                opened: Deferred[None] = Deferred(self._forget)
-                self._opened[opened] = None
+                opened: Deferred[None] = Deferred(self._remove_waiter)
+                self._session_waiters[opened] = None
                 await opened
                 if self._session is None and self.clock.seconds() >= until_s:
                     raise errors.Unavailable("this node could not open its session in time")
@@ -209,15 +209,15 @@ class KeyValueClient:
                 self._session = _Session(check(result).ids[0])
             finally:
                 self._opening = False
-                waiting, self._opened = self._opened, {}
+                waiting, self._session_waiters = self._session_waiters, {}
                 for each in waiting:
                     if not each.called:
                         each.callback(None)
         return self._session
 
-    def _forget(self, opened: Deferred[None]) -> None:
+    def _remove_waiter(self, opened: Deferred[None]) -> None:
         """Remove a write that was cancelled while it waited for the session to open."""
-        self._opened.pop(opened, None)
+        self._session_waiters.pop(opened, None)
 
     def _propose(self, data: bytes) -> Deferred[Result]:
         waiting: Deferred[Result] = Deferred()
@@ -304,7 +304,7 @@ class _Session:
         self._unanswered: dict[int, None] = {}  # in order
 
     @property
-    def kept(self) -> int:
+    def unacknowledged_count(self) -> int:
         """The number of commands whose results the store may have to retain, because they are not acknowledged yet."""
         return self._seq - self.acknowledged()
 
@@ -314,7 +314,7 @@ class _Session:
         self._unanswered[self._seq] = None
         return self._seq
 
-    def answered(self, seq: int) -> None:
+    def mark_finished(self, seq: int) -> None:
         """Record that the result of command ``seq`` is no longer needed."""
         del self._unanswered[seq]
 

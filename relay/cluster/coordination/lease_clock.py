@@ -21,7 +21,7 @@ from relay.cluster.kv.commands import AdvanceTime, Limits, Operation, Result, Se
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.errors import RelayError
 
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 
 log = Logger(namespace="relay.cluster.timekeeper")
 
@@ -38,12 +38,12 @@ class LeaseClock:
         self._ahead_ms = 0.0  # the group's time minus the local clock
         self._proposed: Operation | None = None
         self._next_poll: IDelayedCall | None = None
-        machine.led = self._led
+        machine.on_leadership = self._leadership_changed
 
     def stop(self) -> None:
         """Stop proposing."""
-        self._machine.led = None
-        self._led(0)
+        self._machine.on_leadership = None
+        self._leadership_changed(0)
 
     def now_ms(self) -> int:
         """Return the time that this node would propose."""
@@ -51,7 +51,7 @@ class LeaseClock:
         self._ahead_ms = max(self._ahead_ms, self._machine.state.leases.time_ms - own_ms)
         return int(own_ms + self._ahead_ms)
 
-    def _led(self, term: int) -> None:
+    def _leadership_changed(self, term: int) -> None:
         """Start polling as the leader of ``term``, or stop if ``term`` is 0."""
         self._term = term
         if self._next_poll is not None:
@@ -60,17 +60,17 @@ class LeaseClock:
         self._proposed = None
         if term:
             self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000
-            self._next_poll = self._clock.callLater(LOOK_S, self._look)
+            self._next_poll = self._clock.callLater(POLL_S, self._poll)
 
-    def _look(self) -> None:
-        self._next_poll = self._clock.callLater(LOOK_S, self._look)
+    def _poll(self) -> None:
+        self._next_poll = self._clock.callLater(POLL_S, self._poll)
         if self._proposed is not None:
             return
         state = self._machine.state
         now_ms = self.now_ms()
         if state.limits != self._limits:
             self._propose(SetLimits(self._limits))
-        elif state.leases.wants_time(now_ms):
+        elif state.leases.needs_time_command(now_ms):
             self._propose(AdvanceTime(now_ms, self._term))
 
     def _propose(self, operation: Operation) -> None:

@@ -256,14 +256,14 @@ class KeyValueProcedures:
 
     async def _write(self, operation: c.Operation, client: int = 0, seq: int = 0, ack: int = 0) -> c.Result:
         if isinstance(operation, c.Txn):
-            operation = self._confined(operation)
+            operation = self._restrict_to_user_keys(operation)
         if not client:
             return await self._keys.execute(operation)
         if not seq or ack >= seq:
             raise errors.BadBody("a command in a session needs a seq of at least 1 and an ack below its seq")
         return await self._keys.execute_for(operation, client, seq, ack)
 
-    def _confined(self, txn: c.Txn) -> c.Txn:
+    def _restrict_to_user_keys(self, txn: c.Txn) -> c.Txn:
         """Return ``txn`` in a form that cannot touch an internal key. Raises ``Denied`` if it names one."""
 
         def confined(step: c.Step) -> c.Step:
@@ -381,7 +381,7 @@ class KeyValueProcedures:
 
     def _election_status(self, election: str, candidate: str) -> dict[str, object]:
         keys = self._keys.state.keys
-        duty = elections.duty_of(keys, election)
+        duty = elections.leader_of(keys, election)
         queue = [
             pair.key.removeprefix(elections.candidates_prefix(election))
             for pair in keys.with_prefix(elections.candidates_prefix(election))
@@ -420,28 +420,28 @@ class ClusterProcedures:
     @app.pull
     async def member_add(self, asked: NodeRequest) -> dict[str, object]:
         """Add a node as a learner, which receives the log but does not vote."""
-        return _members(await told(lambda done: self._group.add_learner(asked.node, done)))
+        return _members(await as_deferred(lambda done: self._group.add_learner(asked.node, done)))
 
     @app.pull
     async def member_promote(self, asked: NodeRequest) -> dict[str, object]:
         """Make a learner a voter. The learner must have caught up with the log."""
-        return _members(await told(lambda done: self._group.promote(asked.node, done)))
+        return _members(await as_deferred(lambda done: self._group.promote(asked.node, done)))
 
     @app.pull
     async def member_remove(self, asked: NodeRequest) -> dict[str, object]:
         """Remove a node permanently."""
-        return _members(await told(lambda done: self._group.remove(asked.node, done)))
+        return _members(await as_deferred(lambda done: self._group.remove(asked.node, done)))
 
     @app.pull
     async def transfer(self, asked: TransferRequest) -> dict[str, int]:
         """Transfer leadership to the given node, or to the most up-to-date voter if the node is 0."""
-        await told(lambda done: self._group.transfer(asked.node, done))
+        await as_deferred(lambda done: self._group.transfer(asked.node, done))
         return {"leader": self._group.leader}
 
     @app.pull
     async def snapshot(self) -> dict[str, object]:
         """Take a snapshot on this node now."""
-        return {"index": await told(self._group.take_snapshot)}
+        return {"index": await as_deferred(self._group.take_snapshot)}
 
 
 def _check_key(key: str) -> None:
@@ -453,7 +453,7 @@ def _members(found: ConfState) -> dict[str, object]:
     return {"members": {"voters": found.voters, "learners": found.learners, "outgoing": found.voters_outgoing}}
 
 
-def told(ask: Callable[[Callable[[Any, errors.RelayError | None], object]], object]) -> Deferred[Any]:
+def as_deferred(ask: Callable[[Callable[[Any, errors.RelayError | None], object]], object]) -> Deferred[Any]:
     """Call ``ask`` with a ``done(result, error)`` callback, and return the outcome as a Deferred."""
     waiting: Deferred[Any] = Deferred()
 

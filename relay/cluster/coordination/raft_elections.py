@@ -25,10 +25,10 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from relay.cluster.coordination.candidacy import BUSY, ON_DUTY, OUT, STANDBY, Candidacy
+from relay.cluster.coordination.candidacy import BUSY, ELECTED, OUT, STANDBY, Candidacy
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Campaign, Event, Grant, KeepAlive, Resign, Revoke
-from relay.cluster.kv.elections import PREFIX, candidate_key, check_election, duty_of, election_of
+from relay.cluster.kv.elections import PREFIX, candidate_key, check_election, election_of, leader_of
 from relay.errors import BadName, Conflict, LimitExceeded, NotFound, RelayError
 from relay.interfaces import ICandidacy, IElections
 from relay.util.log_throttle import LogThrottle
@@ -96,7 +96,7 @@ class RaftElections:
             raise LimitExceeded(f"at most {self._candidacies_max} candidacies per node (cluster.keys.candidacies_max)")
         if self._end is None:
             self._end = self._keys.listen(PREFIX, self._keys_changed)
-        candidacy = self._candidacies[election] = Candidacy(election, value, changed, self._give_up)
+        candidacy = self._candidacies[election] = Candidacy(election, value, changed, self._withdraw)
         self._background(self._join(candidacy) if self._lease else self._grant())
         return candidacy
 
@@ -106,11 +106,11 @@ class RaftElections:
 
         def over(_: object) -> Deferred[None]:
             lease = self._lease
-            self._forget_lease()
+            self._clear_lease()
             if self._end is not None:
                 self._end()
                 self._end = None
-            return Deferred.fromCoroutine(self._revoke(lease) if lease else _nothing())
+            return Deferred.fromCoroutine(self._revoke(lease) if lease else _noop())
 
         return leaving.addBoth(over)
 
@@ -161,7 +161,7 @@ class RaftElections:
     async def _renew(self, lease: int) -> None:
         if not self._candidacies:
             # The lease is no longer needed. The next candidacy acquires a new one.
-            self._forget_lease()
+            self._clear_lease()
             await self._revoke(lease)
             return
         while lease == self._lease and self._lease:
@@ -174,20 +174,20 @@ class RaftElections:
             if lease != self._lease:
                 return
             if renewal.ids:
-                self._lost()
+                self._lease_expired()
                 return
             self._renewed(sent_at_s)
             self._update_all_states()
             return
 
-    def _lost(self) -> None:
+    def _lease_expired(self) -> None:
         """Handle an expired lease: acquire a new one and rejoin every election at the back of its queue."""
-        self._forget_lease()
+        self._clear_lease()
         for candidacy in list(self._candidacies.values()):
             candidacy.become(BUSY)
         self._background(self._grant())
 
-    def _forget_lease(self) -> None:
+    def _clear_lease(self) -> None:
         self._lease = 0
         self._valid_until_s = 0.0
         self._stop_timers()
@@ -228,16 +228,16 @@ class RaftElections:
                 await self._keys.execute(Campaign(election, self.candidate, lease, candidacy.value))
             except NotFound:
                 if lease == self._lease:
-                    self._lost()
+                    self._lease_expired()
                 return
             except RelayError as error:
                 await self._wait(f"joining the election {election}", error)
                 continue
             return
 
-    def _give_up(self, candidacy: Candidacy) -> Deferred[None]:
+    def _withdraw(self, candidacy: Candidacy) -> Deferred[None]:
         if candidacy.state == OUT:
-            return Deferred.fromCoroutine(_nothing())
+            return Deferred.fromCoroutine(_noop())
         candidacy.become(OUT)
         if self._candidacies.get(candidacy.election) is candidacy:
             del self._candidacies[candidacy.election]
@@ -278,7 +278,7 @@ class RaftElections:
         if candidacy is None or not self._lease:
             return
         keys = self._keys.state.keys
-        duty = duty_of(keys, election)
+        duty = leader_of(keys, election)
         own = keys.get(candidate_key(election, self.candidate))
         if own is None:
             # It has not joined yet, or a delayed earlier resignation removed it.
@@ -287,7 +287,7 @@ class RaftElections:
         elif duty is None or own.lease != self._lease or self._now() >= self._valid_until_s:
             candidacy.become(BUSY)
         elif duty.candidate == self.candidate:
-            candidacy.become(ON_DUTY, duty.candidate, duty.token)
+            candidacy.become(ELECTED, duty.candidate, duty.token)
         else:
             candidacy.become(STANDBY, duty.candidate)
 
@@ -303,5 +303,5 @@ class RaftElections:
         Deferred.fromCoroutine(coroutine).addErrback(lambda failure: log.failure("an election failed", failure))
 
 
-async def _nothing() -> None:
+async def _noop() -> None:
     """Complete immediately."""

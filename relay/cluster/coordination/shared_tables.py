@@ -32,7 +32,7 @@ PREFIX: Final = "relay.shared."
 """The key prefix. It must not start with $, because keys that start with $ are reserved for the state machine."""
 RETRY_S: Final = 1.0
 """The delay between attempts of a background write."""
-WANTED_MAX: Final = 100_000
+PENDING_MAX: Final = 100_000
 """The maximum number of pending background writes."""
 PAGE: Final = 1000
 PAGE_BYTES: Final = 1_048_576
@@ -57,7 +57,7 @@ class ReplicatedTables:
         They are called while the Raft log entries are being applied.
         """
         self._keys: KeyValueClient | None = None
-        self._known: dict[str, bytes] = {}
+        self._values: dict[str, bytes] = {}
         self._pending: dict[str, bytes | None] = {}
         self._writing: Deferred[None] | None = None
         self._end: Callable[[], None] | None = None
@@ -89,19 +89,19 @@ class ReplicatedTables:
     def want(self, table: str, name: str, value: bytes | None) -> None:
         """Queue a background write, or a deletion if ``value`` is None. Raises ``Full``."""
         key = key_of(table, name)
-        if len(self._pending) >= WANTED_MAX and key not in self._pending:
-            raise errors.Full(f"{WANTED_MAX} changes are waiting for a majority of the cluster; try again later")
+        if len(self._pending) >= PENDING_MAX and key not in self._pending:
+            raise errors.Full(f"{PENDING_MAX} changes are waiting for a majority of the cluster; try again later")
         self._pending.pop(key, None)
         self._pending[key] = value
         self._write()
 
-    def want_for_another(self, table: str, name: str, value: bytes | None) -> None:
+    def write_for_worker(self, table: str, name: str, value: bytes | None) -> None:
         """Queue a background write on behalf of a worker process.
 
         The table's change callback in this process is notified without waiting for the write to be replicated.
         """
         key = key_of(table, name)
-        before = self._pending.get(key, self._known.get(key))
+        before = self._pending.get(key, self._values.get(key))
         self.want(table, name, value)
         self._notify(key, value, before)
 
@@ -125,8 +125,8 @@ class ReplicatedTables:
             for key, value in batch.items():
                 if key in self._pending and self._pending[key] == value:
                     del self._pending[key]
-                    if self._known.get(key) != value:
-                        self._notify(key, self._known.get(key), value)  # a later write from another node won
+                    if self._values.get(key) != value:
+                        self._notify(key, self._values.get(key), value)  # a later write from another node won
 
     def _written(self, result: object) -> None:
         self._writing = None
@@ -147,19 +147,19 @@ class ReplicatedTables:
         while start:
             pairs, start = self._keys.range(PREFIX, start, None, PAGE, PAGE_BYTES)
             current.update((pair.key, pair.value) for pair in pairs)
-        for key in self._known.keys() - current.keys():
+        for key in self._values.keys() - current.keys():
             self._set(key, None)
         for key, value in current.items():
             self._set(key, value)
 
     def _set(self, key: str, value: bytes | None) -> None:
-        before = self._known.get(key)
+        before = self._values.get(key)
         if value == before:
             return
         if value is None:
-            del self._known[key]
+            del self._values[key]
         else:
-            self._known[key] = value
+            self._values[key] = value
         for each in self.on_changed:
             each(key.split(".")[2], key, value)
         if key not in self._pending:  # otherwise this node has a newer write pending

@@ -62,7 +62,7 @@ def candidate_key(election: str, candidate: str) -> str:
     return f"{PREFIX}{election}/candidate/{candidate}"
 
 
-def duty_key(election: str) -> str:
+def leader_key(election: str) -> str:
     """Return the key that records an election's leader."""
     return f"{PREFIX}{election}/duty"
 
@@ -72,15 +72,15 @@ def election_of(key: str) -> str:
     return key[len(PREFIX) :].partition("/")[0] if key.startswith(PREFIX) else ""
 
 
-def decode_duty(value: bytes) -> Leadership:
+def decode_leader(value: bytes) -> Leadership:
     """Decode the value of the key that records an election's leader."""
     return msgspec.json.decode(value, type=Leadership)
 
 
-def duty_of(keys: KeySpace, election: str) -> Leadership | None:
+def leader_of(keys: KeySpace, election: str) -> Leadership | None:
     """Return the leader of an election, or None if it has none."""
-    pair = keys.get(duty_key(election))
-    return None if pair is None else decode_duty(pair.value)
+    pair = keys.get(leader_key(election))
+    return None if pair is None else decode_leader(pair.value)
 
 
 def settle(keys: KeySpace, election: str, term: int, index: int) -> None:
@@ -89,11 +89,11 @@ def settle(keys: KeySpace, election: str, term: int, index: int) -> None:
     A candidate that left and rejoined within this entry counts as a new candidate. Its key then has a newer
     ``create_revision``, which is how this case is detected.
     """
-    key = duty_key(election)
+    key = leader_key(election)
     before = keys.get(key)
     queue = sorted(keys.with_prefix(candidates_prefix(election)), key=lambda pair: (pair.create_revision, pair.key))
     if before is not None:
-        now = keys.get(candidate_key(election, decode_duty(before.value).candidate))
+        now = keys.get(candidate_key(election, decode_leader(before.value).candidate))
         if now is not None and now.create_revision <= before.mod_revision:
             return
     if queue:

@@ -69,7 +69,7 @@ class Leases:
         self._leases[lease] = Lease(lease, ttl_ms)
         self._unset.add(lease)
 
-    def keep(self, lease: int) -> bool:
+    def renew(self, lease: int) -> bool:
         """Renew a lease. Return False if it does not exist."""
         found = self._leases.get(lease)
         if found is None:
@@ -118,7 +118,7 @@ class Leases:
                 over.add(lease)
         return sorted(over)
 
-    def wants_time(self, now_ms: int) -> bool:
+    def needs_time_command(self, now_ms: int) -> bool:
         """Return whether the leader should propose a ``time`` command.
 
         It should do so if a lease has no deadline yet, or if a lease has expired by ``now_ms``.

@@ -48,19 +48,19 @@ class KeyValueMachine:
     """Applies commands to a ``KeyValueState``.
 
     Attributes:
-        changed: Called with the list of key changes after each batch of entries. It is called with None when a snapshot
+        on_change: Called with the list of key changes after each batch of entries. It is called with None when a snapshot
             replaces the state.
-        led: Called when the leader or term changes. The argument is the term if this node leads, and otherwise 0.
+        on_leadership: Called when the leader or term changes. The argument is the term if this node leads, and otherwise 0.
     """
 
     def __init__(self) -> None:
         self.state = KeyValueState()
-        self.changed: Callable[[list[Event] | None], None] | None = None
-        self.led: Callable[[int], None] | None = None
+        self.on_change: Callable[[list[Event] | None], None] | None = None
+        self.on_leadership: Callable[[int], None] | None = None
         self._operations: dict[type, Callable[[int, int, Any], Result]] = {
             Txn: self._txn,
             Grant: self._grant,
-            KeepAlive: self._keep,
+            KeepAlive: self._keep_alive,
             Revoke: self._revoke,
             AdvanceTime: self._time,
             Campaign: self._campaign,
@@ -76,8 +76,8 @@ class KeyValueMachine:
         """Apply entries in order and return their results. Raises ``UnreadableCommand``."""
         events: list[Event] = []
         results = [self._command(entry.term, entry.index, decode(entry.data), events) for entry in entries]
-        if events and self.changed is not None:
-            self.changed(events)
+        if events and self.on_change is not None:
+            self.on_change(events)
         return results
 
     def snapshot(self) -> Iterator[bytes]:
@@ -87,21 +87,21 @@ class KeyValueMachine:
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the state with a snapshot. Raises ``BadSnapshot`` and changes nothing if it is invalid."""
         self.state = read_snapshot(chunks)
-        if self.changed is not None:
-            self.changed(None)
+        if self.on_change is not None:
+            self.on_change(None)
 
     def leader_changed(self, leader: int, term: int, leading: bool) -> None:
-        """Handle a change of leader or term by calling the ``led`` callback."""
-        if self.led is not None:
-            self.led(term if leading else 0)
+        """Handle a change of leader or term by calling the ``on_leadership`` callback."""
+        if self.on_leadership is not None:
+            self.on_leadership(term if leading else 0)
 
     # --- one command ----------------------------------------------------------------------------------------------
 
     def _command(self, term: int, index: int, command: Command, events: list[Event]) -> Result:
         # Fast path: a command without a session needs no deduplication.
         if not command.client:
-            return self._do(term, index, command.operation, events)
-        session = self.state.sessions.use(command.client, index)
+            return self._run_operation(term, index, command.operation, events)
+        session = self.state.sessions.touch(command.client, index)
         if session is None:
             return self._error("no_session", f"no session {command.client}")
         self.state.sessions.acknowledge(session, command.ack)
@@ -113,9 +113,9 @@ class KeyValueMachine:
         refusal = self._check_capacity(session, command.operation)
         if refusal is not None:
             return refusal
-        result = self._do(term, index, command.operation, events)
+        result = self._run_operation(term, index, command.operation, events)
         if self.state.sessions.has(session):  # the command may have closed its own session
-            self.state.sessions.keep(session, command.seq, result)
+            self.state.sessions.store_result(session, command.seq, result)
         return result
 
     def _check_capacity(self, session: Session, operation: Operation) -> Result | None:
@@ -132,7 +132,7 @@ class KeyValueMachine:
             return self._error("full", f"results of {limits.session_bytes_max} bytes are not acknowledged")
         return None
 
-    def _do(self, term: int, index: int, operation: Operation, events: list[Event]) -> Result:
+    def _run_operation(self, term: int, index: int, operation: Operation, events: list[Event]) -> Result:
         try:
             result = self._operations[type(operation)](term, index, operation)
         except CommandRejected as refused:
@@ -164,10 +164,10 @@ class KeyValueMachine:
         self.state.leases.grant(index, grant.ttl_ms)
         return Result(0, ids=(index,))
 
-    def _keep(self, term: int, index: int, keep: KeepAlive) -> Result:
+    def _keep_alive(self, term: int, index: int, keep: KeepAlive) -> Result:
         if len(keep.leases) > self.state.limits.leases_max:
             raise CommandRejected("limit", f"{self.state.limits.leases_max} leases are the limit")
-        return Result(0, ids=tuple(lease for lease in keep.leases if not self.state.leases.keep(lease)))
+        return Result(0, ids=tuple(lease for lease in keep.leases if not self.state.leases.renew(lease)))
 
     def _revoke(self, term: int, index: int, revoke: Revoke) -> Result:
         if self.state.leases.get(revoke.lease) is None:

@@ -25,13 +25,13 @@ def result_bytes(result: Result) -> int:
 
 
 class Session:
-    """The stored results of one client. ``used`` is the index of the last entry that used the session."""
+    """The stored results of one client. ``last_used`` is the index of the last entry that used the session."""
 
-    __slots__ = ("floor", "id", "results", "used")
+    __slots__ = ("floor", "id", "last_used", "results")
 
     def __init__(self, id_: int, used: int, floor: int = 0, results: Iterable[tuple[int, Result]] = ()) -> None:
         self.id = id_
-        self.used = used
+        self.last_used = used
         self.floor = floor
         self.results = dict(results)
 
@@ -40,7 +40,9 @@ class Sessions:
     """The table of sessions, ordered from least to most recently used."""
 
     def __init__(self, sessions: Iterable[Session] = ()) -> None:
-        self._sessions = {each.id: each for each in sorted(sessions, key=lambda session: (session.used, session.id))}
+        self._sessions = {
+            each.id: each for each in sorted(sessions, key=lambda session: (session.last_used, session.id))
+        }
         self.bytes = sum(result_bytes(result) for each in self._sessions.values() for result in each.results.values())
 
     def __len__(self) -> int:
@@ -64,12 +66,12 @@ class Sessions:
         self.bytes -= sum(map(result_bytes, found.results.values()))
         return True
 
-    def use(self, session: int, index: int) -> Session | None:
+    def touch(self, session: int, index: int) -> Session | None:
         """Return a session, if it exists, and mark it as used by the entry at ``index``."""
         found = self._sessions.pop(session, None)
         if found is not None:
             self._sessions[session] = found
-            found.used = index
+            found.last_used = index
         return found
 
     def has(self, session: Session) -> bool:
@@ -90,7 +92,7 @@ class Sessions:
                 self.bytes -= result_bytes(result)
         session.floor = ack
 
-    def keep(self, session: Session, seq: int, result: Result) -> None:
+    def store_result(self, session: Session, seq: int, result: Result) -> None:
         """Store the result of command ``seq``."""
         session.results[seq] = result
         self.bytes += result_bytes(result)

@@ -73,7 +73,9 @@ def write_snapshot(state: KeyValueState) -> Iterator[bytes]:
     """Capture ``state`` now, and return an iterator that lazily encodes it in chunks of at most 256 KiB."""
     head = _Head(state.keys.revision, state.leases.time_ms, state.keys.history.compacted, state.limits)
     leases = [_Lease(each.id, each.ttl_ms, each.deadline_ms) for each in state.leases.all()]
-    sessions = [_Session(each.id, each.used, each.floor, sorted(each.results.items())) for each in state.sessions.all()]
+    sessions = [
+        _Session(each.id, each.last_used, each.floor, sorted(each.results.items())) for each in state.sessions.all()
+    ]
     return _chunks(_records(head, state.keys.pairs(), leases, sessions, state.keys.history.events()))
 
 
@@ -108,18 +110,18 @@ def _chunks(records: Iterator[tuple[str, object]]) -> Iterator[bytes]:
     count = 0
     for record in records:
         count += 1
-        buffer += _framed(record)
+        buffer += _length_prefixed(record)
         while len(buffer) >= CHUNK_BYTES_MAX:
             chunk = bytes(buffer[:CHUNK_BYTES_MAX])
             del buffer[:CHUNK_BYTES_MAX]
             digest.update(chunk)
             yield chunk
     digest.update(buffer)
-    buffer += _framed(("end", [count, digest.digest()]))
+    buffer += _length_prefixed(("end", [count, digest.digest()]))
     yield bytes(buffer)
 
 
-def _framed(record: tuple[str, object]) -> bytes:
+def _length_prefixed(record: tuple[str, object]) -> bytes:
     data = _encode(record)
     return _LENGTH.pack(len(data)) + data
 
@@ -129,16 +131,16 @@ def _framed(record: tuple[str, object]) -> bytes:
 
 def read_snapshot(chunks: Iterable[bytes]) -> KeyValueState:
     """Decode a snapshot. Raises ``BadSnapshot``."""
-    found = _Found()
-    for kind, content in _parsed(chunks):
+    found = _SnapshotContents()
+    for kind, content in _parse_records(chunks):
         try:
-            found.take(kind, content)
+            found.add(kind, content)
         except msgspec.ValidationError as error:
             raise BadSnapshot(f"invalid {kind} record in a snapshot: {error}") from None
     return found.state()
 
 
-class _Found:
+class _SnapshotContents:
     """Accumulates the records of a snapshot."""
 
     def __init__(self) -> None:
@@ -148,7 +150,7 @@ class _Found:
         self.sessions: list[_Session] = []
         self.events: list[Event] = []
 
-    def take(self, kind: str, content: Any) -> None:
+    def add(self, kind: str, content: Any) -> None:
         """Add one record."""
         match kind:
             case "head":
@@ -183,7 +185,7 @@ class _Found:
         return state
 
 
-def _parsed(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
+def _parse_records(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
     """Yield every record except the final ``end`` record.
 
     Check the length of each record, and the digest in ``end``.
@@ -204,7 +206,7 @@ def _parsed(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
             del buffer[: len(MAGIC) + 1]
             begun = True
         place = 0
-        for framed in _whole(buffer):
+        for framed in _complete_records(buffer):
             if end is not None:
                 raise BadSnapshot("a snapshot has data after its end")
             kind, content = _record(framed)
@@ -222,7 +224,7 @@ def _parsed(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
         raise BadSnapshot("a snapshot's digest does not match its content")
 
 
-def _whole(buffer: bytearray) -> Iterator[bytes]:
+def _complete_records(buffer: bytearray) -> Iterator[bytes]:
     """Yield the complete records at the start of ``buffer``, including their length prefixes."""
     place = 0
     while len(buffer) - place >= _LENGTH.size:

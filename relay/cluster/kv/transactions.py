@@ -33,7 +33,7 @@ def transact(state: KeyValueState, txn: Txn) -> Result:
         raise CommandRejected("limit", f"a transaction has at most {state.limits.txn_operations_max} operations")
     succeeded = True
     for compare in txn.compare:
-        if not _holds(state, compare):
+        if not _evaluate(state, compare):
             succeeded = False
             break
     steps = txn.then if succeeded else txn.otherwise
@@ -47,7 +47,7 @@ def transact(state: KeyValueState, txn: Txn) -> Result:
     return Result(0, succeeded=succeeded, outputs=tuple(outputs))
 
 
-def _holds(state: KeyValueState, compare: Compare) -> bool:
+def _evaluate(state: KeyValueState, compare: Compare) -> bool:
     pair = state.keys.get(compare.key)
     found: int | bytes | None
     match compare.what:
@@ -83,7 +83,7 @@ def _check(state: KeyValueState, steps: tuple[Step, ...]) -> None:
     keys, size, read = len(state.keys), state.keys.bytes, 0
     for step in steps:
         if isinstance(step, DeletePrefix):
-            _check_plain(step.prefix)
+            _check_not_reserved(step.prefix)
             count = sum(1 for _ in islice(_deleted_by(state, step), limits.delete_keys_max + 1))
             if prefix is not None or count > limits.delete_keys_max:
                 raise CommandRejected("limit", f"one prefix with at most {limits.delete_keys_max} keys is deleted")
@@ -95,7 +95,7 @@ def _check(state: KeyValueState, steps: tuple[Step, ...]) -> None:
             if before is not None:
                 read += pair_bytes(before)
             continue
-        _check_plain(key)
+        _check_not_reserved(key)
         if isinstance(step, Put):
             value = step.value
             key_bytes = utf8_bytes(key)
@@ -150,6 +150,6 @@ def _write(state: KeyValueState, step: Put | Delete | DeletePrefix) -> int:
     return state.delete(list(_deleted_by(state, step)))
 
 
-def _check_plain(key: str) -> None:
+def _check_not_reserved(key: str) -> None:
     if key.startswith(RESERVED):
         raise CommandRejected("invalid", f"keys that begin with {RESERVED} are the state's own")

@@ -55,12 +55,12 @@ class WatchHistory:
         for event in events:
             self._bytes += EVENT_BYTES + pair_bytes(event.pair)
         while len(kept) - self._first > limits.history_events_max or self._bytes > limits.history_bytes_max:
-            self._forget(self._events[self._first].revision)
+            self._evict(self._events[self._first].revision)
         if self._first >= _TRIM and self._first * 2 >= len(self._events):
             del self._events[: self._first]
             self._first = 0
 
-    def _forget(self, revision: int) -> None:
+    def _evict(self, revision: int) -> None:
         """Discard the events of the oldest revision."""
         self.compacted = revision
         while self._first < len(self._events) and self._events[self._first].revision == revision:

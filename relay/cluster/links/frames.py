@@ -3,20 +3,20 @@
 The first byte is the frame's kind. One frame can carry messages for many Raft groups.
 
     1  RAFT        Repeated ``group u32 · length u32 · message``, little-endian (see ``raft.codec``).
-    2  BEATS       MessagePack ``[[group, term, commit, context, quiet]…]``: the leader heartbeats (MsgHeartbeat) of all
+    2  HEARTBEATS       MessagePack ``[[group, term, commit, context, quiet]…]``: the leader heartbeats (MsgHeartbeat) of all
                    groups in one frame. An empty list is a keepalive. ``quiet`` means that the whole log is replicated,
                    so the leader will pause its heartbeats.
-    3  BEATS_BACK  ``[[group, term, context]…]``: MsgHeartbeatResp.
+    3  HEARTBEAT_RESPONSES  ``[[group, term, context]…]``: MsgHeartbeatResp.
     4  PROPOSE     ``[group, boot, number, [data…]]``: commands forwarded to the leader. Each process numbers its
                    commands in increasing order, and ``number`` belongs to the first command in the frame. ``boot`` is
                    an ID that changes whenever the sending process restarts.
-    5  PLACED      ``[group, boot, number, count, index, term]``: the response to PROPOSE. The leader appended the
+    5  PROPOSE_RESPONSE      ``[group, boot, number, count, index, term]``: the response to PROPOSE. The leader appended the
                    commands at ``index`` in ``term``. An ``index`` of 0 means that it did not append them.
     6  CHUNK       ``[group, index, term, number, last, message, data]``: chunk ``number`` (from 0) of the snapshot at
                    ``(index, term)``. In the first chunk, ``message`` is Raft's snapshot message (MsgSnap). ``data`` may
                    be empty.
-    7  CHUNK_BACK  ``[group, index, term, number, accepted]``: the response to a chunk.
-    8  SAID        A best-effort broadcast that belongs to no Raft group. Heartbeat-based elections use it.
+    7  CHUNK_RESPONSE  ``[group, index, term, number, accepted]``: the response to a chunk.
+    8  BROADCAST        A best-effort broadcast that belongs to no Raft group. Heartbeat-based elections use it.
     9  REBUILD     ``[group, index, forked]``: requests a snapshot that covers ``index``, to replace a damaged replica.
                    ``forked`` means that the snapshot must replace the sender's Raft log as well.
     10 CLOCK       The sender's Unix time in milliseconds, as a MessagePack integer.
@@ -42,13 +42,13 @@ from relay.cluster.raft.types import Message
 from relay.errors import RemoteProtocolError
 
 RAFT: Final = 1
-BEATS: Final = 2
-BEATS_BACK: Final = 3
+HEARTBEATS: Final = 2
+HEARTBEAT_RESPONSES: Final = 3
 PROPOSE: Final = 4
-PLACED: Final = 5
+PROPOSE_RESPONSE: Final = 5
 CHUNK: Final = 6
-CHUNK_BACK: Final = 7
-SAID: Final = 8
+CHUNK_RESPONSE: Final = 7
+BROADCAST: Final = 8
 REBUILD: Final = 9
 CLOCK: Final = 10
 
@@ -137,12 +137,12 @@ class RebuildRequest(msgspec.Struct, array_like=True, forbid_unknown_fields=True
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_BEATS: Final = msgspec.msgpack.Decoder(list[Heartbeat])
-_BEATS_BACK: Final = msgspec.msgpack.Decoder(list[HeartbeatResponse])
+_HEARTBEATS: Final = msgspec.msgpack.Decoder(list[Heartbeat])
+_HEARTBEAT_RESPONSES: Final = msgspec.msgpack.Decoder(list[HeartbeatResponse])
 _PROPOSE: Final = msgspec.msgpack.Decoder(Propose)
-_PLACED: Final = msgspec.msgpack.Decoder(ProposeResponse)
+_PROPOSE_RESPONSE: Final = msgspec.msgpack.Decoder(ProposeResponse)
 _CHUNK: Final = msgspec.msgpack.Decoder(SnapshotChunk)
-_CHUNK_BACK: Final = msgspec.msgpack.Decoder(SnapshotChunkResponse)
+_CHUNK_RESPONSE: Final = msgspec.msgpack.Decoder(SnapshotChunkResponse)
 _REBUILD: Final = msgspec.msgpack.Decoder(RebuildRequest)
 _CLOCK: Final[msgspec.msgpack.Decoder[int]] = msgspec.msgpack.Decoder(Annotated[int, Meta(ge=0, le=1 << 53)])
 _KIND_BYTES: Final = tuple(bytes([kind]) for kind in range(CLOCK + 1))
@@ -150,12 +150,12 @@ _KIND_BYTES: Final = tuple(bytes([kind]) for kind in range(CLOCK + 1))
 T = TypeVar("T")
 
 
-def encode_beats(beats: Sequence[Heartbeat]) -> bytes:
-    return _KIND_BYTES[BEATS] + _encode(beats)
+def encode_heartbeats(beats: Sequence[Heartbeat]) -> bytes:
+    return _KIND_BYTES[HEARTBEATS] + _encode(beats)
 
 
-def encode_beats_back(beats: Sequence[HeartbeatResponse]) -> bytes:
-    return _KIND_BYTES[BEATS_BACK] + _encode(beats)
+def encode_heartbeat_responses(beats: Sequence[HeartbeatResponse]) -> bytes:
+    return _KIND_BYTES[HEARTBEAT_RESPONSES] + _encode(beats)
 
 
 def encode_raft(parts: Sequence[bytes]) -> bytes:
@@ -172,21 +172,21 @@ def encode_propose(frame: Propose) -> bytes:
     return _KIND_BYTES[PROPOSE] + _encode(frame)
 
 
-def encode_placed(frame: ProposeResponse) -> bytes:
-    return _KIND_BYTES[PLACED] + _encode(frame)
+def encode_propose_response(frame: ProposeResponse) -> bytes:
+    return _KIND_BYTES[PROPOSE_RESPONSE] + _encode(frame)
 
 
 def encode_chunk(frame: SnapshotChunk) -> bytes:
     return _KIND_BYTES[CHUNK] + _encode(frame)
 
 
-def encode_chunk_back(frame: SnapshotChunkResponse) -> bytes:
-    return _KIND_BYTES[CHUNK_BACK] + _encode(frame)
+def encode_chunk_response(frame: SnapshotChunkResponse) -> bytes:
+    return _KIND_BYTES[CHUNK_RESPONSE] + _encode(frame)
 
 
-def encode_said(data: bytes) -> bytes:
+def encode_broadcast(data: bytes) -> bytes:
     """Encode a best-effort broadcast."""
-    return _KIND_BYTES[SAID] + data
+    return _KIND_BYTES[BROADCAST] + data
 
 
 def encode_rebuild(frame: RebuildRequest) -> bytes:
@@ -198,35 +198,35 @@ def encode_clock(now_ms: int) -> bytes:
 
 
 def decode_rebuild(frame: bytes) -> RebuildRequest:
-    return _decoded(_REBUILD, frame)
+    return _decode(_REBUILD, frame)
 
 
 def decode_clock(frame: bytes) -> int:
-    return _decoded(_CLOCK, frame)
+    return _decode(_CLOCK, frame)
 
 
-def decode_beats(frame: bytes) -> list[Heartbeat]:
-    return _decoded(_BEATS, frame)
+def decode_heartbeats(frame: bytes) -> list[Heartbeat]:
+    return _decode(_HEARTBEATS, frame)
 
 
-def decode_beats_back(frame: bytes) -> list[HeartbeatResponse]:
-    return _decoded(_BEATS_BACK, frame)
+def decode_heartbeat_responses(frame: bytes) -> list[HeartbeatResponse]:
+    return _decode(_HEARTBEAT_RESPONSES, frame)
 
 
 def decode_propose(frame: bytes) -> Propose:
-    return _decoded(_PROPOSE, frame)
+    return _decode(_PROPOSE, frame)
 
 
-def decode_placed(frame: bytes) -> ProposeResponse:
-    return _decoded(_PLACED, frame)
+def decode_propose_response(frame: bytes) -> ProposeResponse:
+    return _decode(_PROPOSE_RESPONSE, frame)
 
 
 def decode_chunk(frame: bytes) -> SnapshotChunk:
-    return _decoded(_CHUNK, frame)
+    return _decode(_CHUNK, frame)
 
 
-def decode_chunk_back(frame: bytes) -> SnapshotChunkResponse:
-    return _decoded(_CHUNK_BACK, frame)
+def decode_chunk_response(frame: bytes) -> SnapshotChunkResponse:
+    return _decode(_CHUNK_RESPONSE, frame)
 
 
 def decode_raft(frame: bytes) -> Iterator[tuple[int, Message]]:
@@ -244,7 +244,7 @@ def decode_raft(frame: bytes) -> Iterator[tuple[int, Message]]:
         offset += length
 
 
-def _decoded(decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
+def _decode(decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
     try:
         return decoder.decode(memoryview(frame)[1:])
     except (msgspec.DecodeError, RecursionError) as error:

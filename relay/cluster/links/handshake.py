@@ -63,7 +63,7 @@ RAFT: Final = 1
 MESSAGES: Final = 2
 """The value of ``Hello.purpose`` for a link that carries client messages."""
 PURPOSES: Final = (RAFT, MESSAGES)
-ANYBODY: Final = 1 << 62
+ANY_NODE: Final = 1 << 62
 """The node ID to dial when only an address is known. Any node may respond."""
 NONCE_BYTES: Final = 16
 HELLO_BYTES_MAX: Final = 2048
@@ -136,8 +136,8 @@ class LinkRefused(RemoteProtocolError):
 
     Attributes:
         refusal: One of the ``REFUSED_…`` codes.
-        theirs: Whether the peer sent the refusal.
-        sure: Whether the peer's refusal can be trusted, because it has a valid proof or no secret is configured.
+        by_peer: Whether the peer sent the refusal.
+        trusted: Whether the peer's refusal can be trusted, because it has a valid proof or no secret is configured.
         proof: The MAC that authenticates this node's refusal to the peer.
     """
 
@@ -146,8 +146,8 @@ class LinkRefused(RemoteProtocolError):
     ) -> None:
         super().__init__(reason)
         self.refusal = refusal
-        self.theirs = theirs
-        self.sure = sure
+        self.by_peer = theirs
+        self.trusted = sure
         self.proof = proof
 
 
@@ -289,10 +289,10 @@ class Handshake:
 
     def _check_version(self, hello: Hello) -> tuple[int, str] | None:
         if min(hello.version, self.version) < max(hello.least, VERSION_MIN):
-            return REFUSED_VERSION, _other_version(f"node {hello.node}", hello.version, hello.least)
+            return REFUSED_VERSION, _version_mismatch(f"node {hello.node}", hello.version, hello.least)
         if hello.purpose not in PURPOSES or (self._dialled and hello.purpose != self._purpose):
             return REFUSED_PROTOCOL, f"node {hello.node} wants a link for purpose {hello.purpose}, unknown here"
-        if self._dialled not in (0, ANYBODY, hello.node):
+        if self._dialled not in (0, ANY_NODE, hello.node):
             return REFUSED_NODE, f"node {hello.node} answers where node {self._dialled} was expected"
         return None
 
@@ -338,11 +338,11 @@ def _unreadable(frame: bytes) -> LinkRefused:
     except (msgspec.DecodeError, RecursionError):
         version = VERSION
     if not VERSION_MIN <= version <= VERSION:
-        return LinkRefused(REFUSED_VERSION, _other_version("the other node", version, version))
+        return LinkRefused(REFUSED_VERSION, _version_mismatch("the other node", version, version))
     return LinkRefused(REFUSED_PROTOCOL, "not a relay link")
 
 
-def _other_version(who: str, version: int, least: int) -> str:
+def _version_mismatch(who: str, version: int, least: int) -> str:
     """Format the reason for a version mismatch."""
     theirs = str(version) if least >= version else f"{least} to {version}"
     return f"{who} speaks version {theirs} of the link, this one {VERSION_MIN} to {VERSION}"

@@ -49,28 +49,28 @@ IN_CLEAR: Final = "received unexpected data immediately after the handshake"
 class Deframer:
     """Splits a byte stream into length-prefixed frames."""
 
-    __slots__ = ("_have", "_pieces", "frame_bytes_max")
+    __slots__ = ("_buffered_bytes", "_chunks", "frame_bytes_max")
 
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
-        self._pieces: list[bytes] = []  # an incomplete frame, joined once all of it has arrived
-        self._have = 0
+        self._chunks: list[bytes] = []  # an incomplete frame, joined once all of it has arrived
+        self._buffered_bytes = 0
 
     @property
     def empty(self) -> bool:
         """Whether the buffer is empty, which means that the data so far ended at a frame boundary."""
-        return not self._pieces
+        return not self._chunks
 
     def add(self, data: bytes) -> list[bytes]:
         """Return the frames that ``data`` completes. Raises ``FrameTooLarge``."""
-        if self._pieces:
-            self._pieces.append(data)
-            self._have += len(data)
-            head = self._pieces[0] if len(self._pieces[0]) >= LENGTH.size else b"".join(self._pieces)
-            if len(head) < LENGTH.size or self._have < LENGTH.size + self._length(head, 0):
+        if self._chunks:
+            self._chunks.append(data)
+            self._buffered_bytes += len(data)
+            head = self._chunks[0] if len(self._chunks[0]) >= LENGTH.size else b"".join(self._chunks)
+            if len(head) < LENGTH.size or self._buffered_bytes < LENGTH.size + self._length(head, 0):
                 return []
-            data = b"".join(self._pieces)
-            self._pieces = []
+            data = b"".join(self._chunks)
+            self._chunks = []
         frames = []
         at, end = 0, len(data)
         while end - at >= LENGTH.size:
@@ -82,8 +82,8 @@ class Deframer:
             at += length
         if at < end:
             rest = data[at:]
-            self._pieces = [rest]
-            self._have = len(rest)
+            self._chunks = [rest]
+            self._buffered_bytes = len(rest)
         return frames
 
     def _length(self, data: bytes, at: int) -> int:
@@ -100,8 +100,8 @@ class _Link(Protocol):
         self.handshake = handshake
         self.deframer = Deframer(HELLO_BYTES_MAX)
         self.ended = False
-        self.gone = False
-        self.looks = 0  # consecutive polls without progress, counted by TcpTransport
+        self.disconnected = False
+        self.stalled_polls = 0  # consecutive polls without progress, counted by TcpTransport
 
     def write_clear(self, frame: bytes) -> None:
         """Write an unencrypted handshake frame."""
@@ -111,7 +111,7 @@ class _Link(Protocol):
     def end(self) -> None:
         """Abort the connection, even if it is already closing after a refusal. Buffered data may be lost."""
         self.ended = True
-        if self.transport is not None and not self.gone:
+        if self.transport is not None and not self.disconnected:
             self.transport.abortConnection()  # type: ignore[attr-defined]  # all stream transports have it
 
     def refuse(self, error: RemoteProtocolError) -> None:
@@ -120,11 +120,11 @@ class _Link(Protocol):
             return
         self.ended = True
         assert self.transport is not None
-        if isinstance(error, LinkRefused) and not error.theirs:
+        if isinstance(error, LinkRefused) and not error.by_peer:
             self.write_clear(refusal_frame(error))
         self.transport.loseConnection()
 
-    def shake(self, data: bytes) -> Hello | None:
+    def feed_handshake(self, data: bytes) -> Hello | None:
         """Process bytes that arrived during the handshake.
 
         Return the peer's hello if the handshake is now complete, and None otherwise. Raises ``RemoteProtocolError``.
@@ -166,12 +166,12 @@ class IncomingLink(_Link):
         self.node = 0
         self.purpose = RAFT
         self.source = source
-        self.heard = True  # data has arrived since the last poll
+        self.data_arrived = True  # data has arrived since the last poll
         self._frame_bytes_max = frame_bytes_max
-        self._up = up
+        self._on_up = up
         self.received = received
-        self._lost = lost
-        self._why: RemoteProtocolError | None = None
+        self._on_lost = lost
+        self._error: RemoteProtocolError | None = None
         self._opener: StreamOpener | None = None  # set after the handshake, if there is a secret
 
     # --- Protocol ---------------------------------------------------------------------------------------------------
@@ -179,7 +179,7 @@ class IncomingLink(_Link):
     def dataReceived(self, data: bytes) -> None:
         if self.ended:
             return
-        self.heard = True
+        self.data_arrived = True
         try:
             if not self.node:
                 self._receive_handshake(data)
@@ -190,15 +190,15 @@ class IncomingLink(_Link):
                 if opened:
                     self._receive_frames(opened)
         except RemoteProtocolError as error:
-            self._why = error
+            self._error = error
             if self.node:
                 self.end()
             else:
                 self.refuse(error)
 
     def connectionLost(self, reason: Failure | None = None) -> None:
-        self.ended = self.gone = True
-        self._lost(self, self._why)
+        self.ended = self.disconnected = True
+        self._on_lost(self, self._error)
 
     def _receive_frames(self, data: bytes) -> None:
         for frame in self.deframer.add(data):
@@ -207,7 +207,7 @@ class IncomingLink(_Link):
                 return
 
     def _receive_handshake(self, data: bytes) -> None:
-        peer = self.shake(data)
+        peer = self.feed_handshake(data)
         if peer is not None:
             self.node = peer.node
             self.purpose = peer.purpose
@@ -215,7 +215,7 @@ class IncomingLink(_Link):
             keys = self.handshake.take_keys()
             if keys is not None:
                 self._opener = StreamOpener(keys.suite, keys.receiving)
-            self._up(self, peer)
+            self._on_up(self, peer)
 
 
 @implementer(IPushProducer)
@@ -238,17 +238,17 @@ class OutgoingLink(_Link):
         self.is_up = False
         self.was_up = False
         self.paused = False
-        self.moved = True  # the transport has resumed since the last call to ``stuck``
+        self.resumed = True  # the transport has resumed since the last call to ``is_stalled``
         self.lane_bytes = [0] * LANES
         self._lane_bytes_max = lane_bytes_max
         self._lanes: tuple[deque[bytes], ...] = tuple(deque() for _ in range(LANES))
-        self._up = up
-        self._lost = lost
-        self._why: RemoteProtocolError | None = None
+        self._on_up = up
+        self._on_lost = lost
+        self._error: RemoteProtocolError | None = None
         self._sealer: StreamSealer | None = None  # set after the handshake, if there is a secret
 
     @property
-    def stands(self) -> bool:
+    def is_established(self) -> bool:
         """Whether the link is established and accepts frames."""
         return self.is_up and not self.ended
 
@@ -265,10 +265,10 @@ class OutgoingLink(_Link):
         self.lane_bytes[lane] += len(frame)
         return True
 
-    def stuck(self) -> bool:
+    def is_stalled(self) -> bool:
         """Return whether the transport has stayed paused since the previous call."""
-        stuck = self.is_up and self.paused and not self.moved
-        self.moved = False
+        stuck = self.is_up and self.paused and not self.resumed
+        self.resumed = False
         return stuck
 
     # --- Protocol and IPushProducer ---------------------------------------------------------------------------------
@@ -283,20 +283,20 @@ class OutgoingLink(_Link):
         try:
             if self.is_up:
                 raise RemoteProtocolError("the acceptor sent data after the handshake")
-            peer = self.shake(data)
+            peer = self.feed_handshake(data)
             if peer is not None:
                 self._begin(peer)
         except RemoteProtocolError as error:
-            self._why = error
+            self._error = error
             if self.is_up:
                 self.end()
             else:
                 self.refuse(error)
 
     def connectionLost(self, reason: Failure | None = None) -> None:
-        self.ended = self.gone = True
+        self.ended = self.disconnected = True
         self.is_up = False
-        self._lost(self, self._why)
+        self._on_lost(self, self._error)
 
     def pauseProducing(self) -> None:
         self.paused = True
@@ -304,7 +304,7 @@ class OutgoingLink(_Link):
     def resumeProducing(self) -> None:
         """Drain the queues in priority order, until the transport pauses again."""
         self.paused = False
-        self.moved = True
+        self.resumed = True
         for lane, waiting in enumerate(self._lanes):
             while waiting:
                 if self.paused or self.ended:
@@ -337,4 +337,4 @@ class OutgoingLink(_Link):
         assert self.transport is not None
         transport: Any = self.transport
         transport.registerProducer(self, True)
-        self._up(self, peer)
+        self._on_up(self, peer)

@@ -4,7 +4,7 @@ Similar messages are logged at most once in each period of ``repeat_s`` seconds.
 
 - When a link from an unknown peer is refused, one message is logged for each address and kind of refusal. The text of
   the refusal is ignored when messages are compared, because the peer chooses it. All addresses together produce at most
-  ``STRANGERS_MAX`` messages, and a later message reports how many were suppressed.
+  ``INBOUND_HOSTS_MAX`` messages, and a later message reports how many were suppressed.
 - When a link with a known node is refused or ends with an error, one message is logged for each node, kind of refusal
   and direction.
 - When a link keeps going up and down, one "up" and one "down" message are logged for each node. A later message reports
@@ -23,7 +23,7 @@ from relay.util.log_throttle import LogThrottle, SecondsClock
 
 log = Logger(namespace="relay.cluster.link_lines")
 
-STRANGERS_MAX: Final = 30
+INBOUND_HOSTS_MAX: Final = 30
 """The maximum number of log messages about unknown peers in each period of ``repeat_s`` seconds."""
 NODES_MAX: Final = 1024
 """The maximum number of log messages about known nodes in each period of ``repeat_s`` seconds.
@@ -33,25 +33,25 @@ The limit is far above what a real cluster produces in normal use.
 
 
 class LinkLog:
-    """Logs the link events of one ``TcpTransport``. The transport must call ``look`` periodically.
+    """Logs the link events of one ``TcpTransport``. The transport must call ``log_summaries`` periodically.
 
     Args:
         purpose: Text that tells the reader which kind of link a message is about, such as " for messages". It is empty
             for Raft links.
     """
 
-    __slots__ = ("_changes", "_nodes", "_purpose", "_strangers")
+    __slots__ = ("_changes", "_inbound_throttle", "_nodes", "_purpose")
 
     def __init__(self, clock: SecondsClock, repeat_s: float, purpose: str = "") -> None:
         self._purpose = purpose
-        self._strangers = LogThrottle(clock, repeat_s, STRANGERS_MAX)
+        self._inbound_throttle = LogThrottle(clock, repeat_s, INBOUND_HOSTS_MAX)
         self._nodes = LogThrottle(clock, repeat_s, NODES_MAX)
         # For each node, the number of changes not yet logged and whether the link is up.
         self._changes: dict[int, tuple[int, bool]] = {}
 
-    def stranger(self, host: str, error: RemoteProtocolError | str) -> None:
+    def inbound_refused(self, host: str, error: RemoteProtocolError | str) -> None:
         """Log that an inbound link from ``host`` was refused."""
-        if self._strangers.allows((host, _kind(error))):
+        if self._inbound_throttle.allows((host, _kind(error))):
             log.warn("cluster link with {host} refused: {reason}", host=host, reason=error)
 
     def refused(self, node: int, host: str, error: RemoteProtocolError) -> None:
@@ -66,11 +66,11 @@ class LinkLog:
             log.warn("the link {way} node {node} at {host} ended: {reason}",
                      way="to" if dialled else "from", host=host, node=node, reason=error)  # fmt: skip
 
-    def moved(self, node: int, address: str) -> None:
+    def address_changed(self, node: int, address: str) -> None:
         """Log that ``node`` has restarted with another address."""
         log.info("node {node} has announced a new address, {address}", node=node, address=address)
 
-    def not_reached(self, node: int, address: str, why: str) -> None:
+    def connect_failed(self, node: int, address: str, why: str) -> None:
         """Log that a connection attempt failed."""
         if self._nodes.allows((node, "not reached")):
             log.info("node {node} at {address} cannot be reached: {why}", node=node, address=address, why=why)
@@ -85,10 +85,10 @@ class LinkLog:
         form += ", {count} times since the last line" if count else ""
         log.info(form, node=node, count=count, purpose=self._purpose)
 
-    def look(self) -> None:
+    def log_summaries(self) -> None:
         """Log summaries of the suppressed messages. The summaries are throttled too."""
-        if self._strangers.overflow and self._nodes.allows("left out"):
-            count, self._strangers.overflow = self._strangers.overflow, 0
+        if self._inbound_throttle.overflow and self._nodes.allows("left out"):
+            count, self._inbound_throttle.overflow = self._inbound_throttle.overflow, 0
             log.warn("{count} more messages about refused cluster links were suppressed", count=count)
         for node, (count, stands) in list(self._changes.items()):
             if not (self._nodes.logged_recently((node, True)) or self._nodes.logged_recently((node, False))):

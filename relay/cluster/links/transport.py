@@ -9,9 +9,9 @@ attempt to dial it again also shows whether the peer is alive::
        └─────────────────┴─────────────────────────┴─────────────┴───────────────────────────────────────────────┘
 
 The delay between attempts doubles from ``retry_s_min`` to ``retry_s_max``, with jitter. It is reset once a link has
-lasted ``LIVED_S`` seconds.
+lasted ``STABLE_S`` seconds.
 
-A link breaks *early* if it lasts less than ``LIVED_S`` seconds. After one early break, the node is still redialled
+A link breaks *early* if it lasts less than ``STABLE_S`` seconds. After one early break, the node is still redialled
 immediately, so that a node that dies just after starting is detected quickly. After two early breaks in a row, further
 attempts are delayed. Without this delay, a network that breaks every link would cause constant handshakes.
 
@@ -68,7 +68,7 @@ WAITING_MAX: Final = 8
 The limit is high enough for several nodes on one host, or behind one NAT, to start at the same time. It is no more than
 an eighth of the default ``links_max``, so one address cannot use up all connections.
 """
-LIVED_S: Final = 2.0
+STABLE_S: Final = 2.0
 """The number of seconds that a link must last to count as a successful attempt, which resets the backoff."""
 
 
@@ -80,7 +80,7 @@ class LinkOptions:
     lane_bytes_max: tuple[int, int, int] = (4 << 20, 32 << 20, 4 << 20)  # queued per node, for each lane
     links_max: int = 64  # concurrent incoming connections
     handshake_s: float = 5.0
-    silent_looks: int = 10  # a link that makes no progress for this many polls is aborted
+    stalled_polls_max: int = 10  # a link that makes no progress for this many polls is aborted
     retry_s_min: float = 0.05
     retry_s_max: float = 2.0
     repeat_s: float = 60.0
@@ -113,7 +113,7 @@ class TcpTransport:
     ) -> None:
         self.reactor = reactor
         self.purpose = purpose
-        self.others: dict[int, TcpTransport] = {}
+        self.siblings: dict[int, TcpTransport] = {}
         """The other transports whose incoming links this one accepts, keyed by the ``purpose`` in a link's hello."""
         self.port: Any = None
         self.options = options or LinkOptions()
@@ -126,12 +126,12 @@ class TcpTransport:
         self._secret_for = secret_for
         self._hello = hello
         self._check = check
-        self._met = met
-        self._refused = refused
+        self._on_hello = met
+        self._on_refused = refused
         self._random = random
         self._random_bytes = random_bytes
         self._stopped = False
-        self.lines = LinkLog(reactor, self.options.repeat_s, "" if purpose == RAFT else " for messages")
+        self.link_log = LinkLog(reactor, self.options.repeat_s, "" if purpose == RAFT else " for messages")
         self._poller = LoopingCall(self._poll)
         self._poller.clock = reactor
 
@@ -153,11 +153,11 @@ class TcpTransport:
         for link in list(self.incoming):
             link.end()
 
-    def use(self, receiver: IRaftReceiver) -> None:
+    def set_receiver(self, receiver: IRaftReceiver) -> None:
         """Report frames and link events to ``receiver``, starting with the links that are already up."""
         self.receiver = receiver
         for node, dialer in self.dialers.items():
-            if dialer.link is not None and dialer.link.stands:
+            if dialer.link is not None and dialer.link.is_established:
                 receiver.linked(node)
 
     def add(self, node: int, address: str) -> None:
@@ -188,7 +188,7 @@ class TcpTransport:
 
         Dialling resumes if the node is added again, or if it sends a frame other than a keepalive.
         """
-        for other in self.others.values():
+        for other in self.siblings.values():
             other.drop(node)
         for link in list(self.incoming):
             if link.node == node and link.purpose != self.purpose:
@@ -219,21 +219,26 @@ class TcpTransport:
             if most is None:
                 self.refusals += 1
                 why = f"there are {self.options.links_max} links, the limit (cluster.links_max)"
-                self.lines.stranger(_host(address), why)
+                self.link_log.inbound_refused(_host(address), why)
                 return None
             evicted = most[0]
         if evicted is not None:
             del self.incoming[evicted]
             evicted.end()
         link = IncomingLink(
-            self.handshake(), self.options.frame_bytes_max, self._came, self._receive, self._incoming_lost, source
+            self.handshake(),
+            self.options.frame_bytes_max,
+            self._link_accepted,
+            self._receive,
+            self._incoming_lost,
+            source,
         )
         self.incoming[link] = None
         return link
 
-    def _came(self, link: IncomingLink, hello: Hello) -> None:
-        self._met(hello)
-        owner = self.others.get(hello.purpose, self)
+    def _link_accepted(self, link: IncomingLink, hello: Hello) -> None:
+        self._on_hello(hello)
+        owner = self.siblings.get(hello.purpose, self)
         link.received = owner._receive
         link.deframer.frame_bytes_max = owner.options.frame_bytes_max
         if hello.node in self.dropped:
@@ -260,9 +265,9 @@ class TcpTransport:
         self.refusals += 1
         host = _host(link.transport.getPeer() if link.transport is not None else None)
         if link.node:
-            self.lines.ended(link.node, host, why, dialled=False)
+            self.link_log.ended(link.node, host, why, dialled=False)
         else:
-            self.lines.stranger(host, why)
+            self.link_log.inbound_refused(host, why)
 
     # --- outgoing -----------------------------------------------------------------------------------------------------
 
@@ -274,14 +279,14 @@ class TcpTransport:
 
     def linked(self, node: int, hello: Hello) -> None:
         """Report that the link to ``node`` is established."""
-        self._met(hello)
-        self.lines.changed(node, stands=True)
+        self._on_hello(hello)
+        self.link_log.changed(node, stands=True)
         if self.receiver is not None:
             self.receiver.linked(node)
 
     def unlinked(self, node: int) -> None:
         """Report that the established link to ``node`` was lost."""
-        self.lines.changed(node, stands=False)
+        self.link_log.changed(node, stands=False)
         if self.receiver is not None:
             self.receiver.unlinked(node)
 
@@ -293,14 +298,14 @@ class TcpTransport:
     def refused(self, node: int, address: object, error: RemoteProtocolError) -> None:
         """Report that the handshake of an outgoing link failed."""
         self.refusals += 1
-        self.lines.refused(node, _host(address), error)
+        self.link_log.refused(node, _host(address), error)
         if isinstance(error, LinkRefused):
-            self._refused(node, error)
+            self._on_refused(node, error)
 
     def ended(self, node: int, address: object, error: RemoteProtocolError) -> None:
         """Report that the established link to ``node`` ended with a protocol error."""
         self.refusals += 1
-        self.lines.ended(node, _host(address), error, dialled=True)
+        self.link_log.ended(node, _host(address), error, dialled=True)
 
     def backoff(self, attempts: int) -> float:
         """Return the delay in seconds after ``attempts`` failed attempts."""
@@ -311,19 +316,27 @@ class TcpTransport:
 
     def _poll(self) -> None:
         """Abort links that are silent, stalled or too slow to complete the handshake."""
-        self.lines.look()
+        self.link_log.log_summaries()
         for link in list(self.incoming):
-            link.looks = 0 if link.heard and link.node and not link.ended else link.looks + 1
-            link.heard = False
-            if link.looks >= (self.options.silent_looks if link.node else self.options.handshake_s / POLL_INTERVAL_S):
+            link.stalled_polls = 0 if link.data_arrived and link.node and not link.ended else link.stalled_polls + 1
+            link.data_arrived = False
+            if link.stalled_polls >= (
+                self.options.stalled_polls_max if link.node else self.options.handshake_s / POLL_INTERVAL_S
+            ):
                 link.end()
         for dialer in list(self.dialers.values()):
             outgoing = dialer.link
             if outgoing is None:
                 continue
-            outgoing.looks = 0 if outgoing.stands and not outgoing.stuck() else outgoing.looks + 1
-            limit = self.options.silent_looks if outgoing.stands else self.options.handshake_s / POLL_INTERVAL_S
-            if outgoing.looks >= limit:
+            outgoing.stalled_polls = (
+                0 if outgoing.is_established and not outgoing.is_stalled() else outgoing.stalled_polls + 1
+            )
+            limit = (
+                self.options.stalled_polls_max
+                if outgoing.is_established
+                else self.options.handshake_s / POLL_INTERVAL_S
+            )
+            if outgoing.stalled_polls >= limit:
                 outgoing.end()
 
 
@@ -346,32 +359,48 @@ class _DialFactory(Factory):
         self._dialer = dialer
 
     def buildProtocol(self, addr: Any) -> Any:
-        return self._dialer.made(addr)
+        return self._dialer.build_link(addr)
 
 
 class Dialer:
     """Maintains the outgoing link to one node, reconnecting with exponential backoff."""
 
     __slots__ = (
-        "_alternative", "_announced", "_attempts", "_call", "_connecting", "_keep_backoff", "_peer", "_quick", "_short",
-        "_since", "_stopped", "_switch", "_transport", "_version", "address", "link", "node", "ups",
+        "_alternative",
+        "_announced",
+        "_attempts",
+        "_call",
+        "_connecting",
+        "_keep_backoff",
+        "_peer",
+        "_probing",
+        "_short_lived_count",
+        "_since",
+        "_stopped",
+        "_switch",
+        "_transport",
+        "_version",
+        "address",
+        "established_count",
+        "link",
+        "node",
     )  # fmt: skip
 
     def __init__(self, transport: TcpTransport, node: int, address: str) -> None:
         self.node = node
         self.link: OutgoingLink | None = None  # set while connected
-        self.ups = 0  # the number of times the link was established
+        self.established_count = 0  # the number of times the link was established
         self._transport = transport
         self.address = address
         self._announced = "", 0  # the address and boot ID in the node's last hello
         self._alternative = ""  # another address to try, until a link is up
         self._switch = False  # the next attempt uses the alternative address
         self._peer: object = address
-        self._attempts = 0  # failures since a link last lasted LIVED_S
-        self._short = 0  # consecutive short-lived links, with no failed connection in between
+        self._attempts = 0  # failures since a link last lasted STABLE_S
+        self._short_lived_count = 0  # consecutive short-lived links, with no failed connection in between
         self._since = 0.0  # when the last link was established
         self._keep_backoff = False  # the delay is not caused by an absent node, so ``retry_now`` must not skip it
-        self._quick = False  # this attempt decides whether the node is unreachable
+        self._probing = False  # this attempt decides whether the node is unreachable
         self._stopped = False
         self._version = VERSION  # the protocol version for the next attempt
         self._call: IDelayedCall | None = None
@@ -402,7 +431,7 @@ class Dialer:
             return
         if old_address not in ("", address) and old_boot != boot:
             # It has restarted elsewhere. A link to its old host can look healthy until TCP times out.
-            self._transport.lines.moved(self.node, address)
+            self._transport.link_log.address_changed(self.node, address)
             self._alternative, self._switch = address, True
             if self.link is not None:
                 self.link.end()
@@ -410,7 +439,7 @@ class Dialer:
                 self._connecting.cancel()
                 if self._call is None:
                     self.dial()
-        elif self.link is None or not self.link.stands:
+        elif self.link is None or not self.link.is_established:
             self._alternative = address
 
     def retry_now(self) -> None:
@@ -429,12 +458,12 @@ class Dialer:
         if self.link is not None:
             self.link.end()
 
-    def made(self, address: object) -> OutgoingLink:
+    def build_link(self, address: object) -> OutgoingLink:
         """Build the protocol for a new connection."""
         self._peer = address
         version, self._version = self._version, VERSION
         handshake = self._transport.handshake(self.node, version)
-        return OutgoingLink(handshake, self._transport.options.lane_bytes_max, self._up, self._lost)
+        return OutgoingLink(handshake, self._transport.options.lane_bytes_max, self._link_up, self._link_lost)
 
     def _connected(self, link: OutgoingLink) -> None:
         self._connecting = None
@@ -450,36 +479,36 @@ class Dialer:
         if self._stopped or failure.check(CancelledError):
             return
         if self._attempts == 0:
-            self._transport.lines.not_reached(self.node, self.address, failure.getErrorMessage())
-        self._short = 0
-        if self._quick:
-            self._quick = False
+            self._transport.link_log.connect_failed(self.node, self.address, failure.getErrorMessage())
+        self._short_lived_count = 0
+        if self._probing:
+            self._probing = False
             self._transport.unreachable(self.node)
         self._retry()
 
-    def _up(self, link: OutgoingLink, hello: Hello) -> None:
+    def _link_up(self, link: OutgoingLink, hello: Hello) -> None:
         self.link = link
-        self.ups += 1
+        self.established_count += 1
         self._alternative = ""
         self._since = self._transport.reactor.seconds()
-        self._quick = False
+        self._probing = False
         self._transport.linked(self.node, hello)
 
-    def _lost(self, link: OutgoingLink, why: RemoteProtocolError | None) -> None:
+    def _link_lost(self, link: OutgoingLink, why: RemoteProtocolError | None) -> None:
         self.link = None
         if link.was_up:
             self._link_dropped(why)
             return
         if self._stopped:
             return
-        if isinstance(why, LinkRefused) and why.theirs and why.refusal == REFUSED_VERSION and self._downgrade(link):
+        if isinstance(why, LinkRefused) and why.by_peer and why.refusal == REFUSED_VERSION and self._downgrade(link):
             self.dial()
             return
         if why is not None:
             self._transport.refused(self.node, self._peer, why)
-        if self._quick:
+        if self._probing:
             # The port accepts connections but the handshake failed, so the node is starting or stopping.
-            self._quick = False
+            self._probing = False
             self._transport.unreachable(self.node)
         self._retry()
 
@@ -502,23 +531,23 @@ class Dialer:
             return
         if why is not None:
             transport.ended(self.node, self._peer, why)
-        if transport.reactor.seconds() - self._since >= LIVED_S:
-            self._attempts = self._short = 0
+        if transport.reactor.seconds() - self._since >= STABLE_S:
+            self._attempts = self._short_lived_count = 0
         else:
-            self._short += 1
-        self._quick = why is None
-        if self._quick and self._short <= 1:
+            self._short_lived_count += 1
+        self._probing = why is None
+        if self._probing and self._short_lived_count <= 1:
             self.dial()
         else:
-            self._later(max(self._short - 2, 0), keep_backoff=True)
+            self._schedule_dial(max(self._short_lived_count - 2, 0), keep_backoff=True)
 
     def _retry(self) -> None:
         if not self._stopped:
             self._switch = bool(self._alternative)
-            self._later(self._attempts, keep_backoff=False)
+            self._schedule_dial(self._attempts, keep_backoff=False)
             self._attempts += 1
 
-    def _later(self, attempts: int, *, keep_backoff: bool) -> None:
+    def _schedule_dial(self, attempts: int, *, keep_backoff: bool) -> None:
         self._keep_backoff = keep_backoff
         transport = self._transport
         self._call = transport.reactor.callLater(transport.backoff(attempts), self.dial)

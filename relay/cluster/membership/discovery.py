@@ -29,7 +29,7 @@ from relay.util.log_throttle import LogThrottle
 
 log = Logger(namespace="relay.cluster.discovery")
 
-Found = Callable[[Iterable[str]], object]
+OnFound = Callable[[Iterable[str]], object]
 
 VERSION: Final = 1
 MAC_BYTES: Final = 32
@@ -51,7 +51,7 @@ def announcement(secret: bytes, name: str, port: int) -> bytes:
     return content + _mac(secret, content)
 
 
-def announced(secret: bytes, name: str, datagram: bytes) -> int:
+def parse_announcement(secret: bytes, name: str, datagram: bytes) -> int:
     """Return the port in an announcement, or 0 if the announcement is invalid or belongs to another mesh."""
     content, mac = datagram[:-MAC_BYTES], datagram[-MAC_BYTES:]
     if not hmac.compare_digest(mac, _mac(secret, content)):
@@ -95,22 +95,22 @@ class MulticastDiscovery(DatagramProtocol):
         self._interval_s = look_s
         self._reactor = reactor
         self._datagram = b""
-        self._found: Found | None = None
+        self._on_found: OnFound | None = None
         self._port: Any = None
         self._log_throttle = LogThrottle(reactor, REPEAT_S)
         self._announcer = LoopingCall(self._announce)
         self._announcer.clock = reactor
         self._next: Any = None
 
-    def start(self, port: int, found: Found) -> None:
+    def start(self, port: int, found: OnFound) -> None:
         """Start calling ``found`` with the discovered addresses. Also announce this node's ``port``, unless it is 0."""
         self._datagram = announcement(self._secret, self._name, port) if port else b""
-        self._found = found
+        self._on_found = found
         self._port = self._reactor.listenMulticast(self._group[1], self, listenMultiple=True)
 
     def stop(self) -> None:
         """Stop announcing and listening."""
-        self._found = None
+        self._on_found = None
         if self._announcer.running:
             self._announcer.stop()
         if self._next is not None and self._next.active():
@@ -128,12 +128,12 @@ class MulticastDiscovery(DatagramProtocol):
         ready.addCallbacks(self._joined, self._join_failed)
 
     def datagramReceived(self, datagram: bytes, addr: tuple[str, int]) -> None:
-        port = announced(self._secret, self._name, datagram)
-        if port and self._found is not None:
-            self._found([written(addr[0], port)])
+        port = parse_announcement(self._secret, self._name, datagram)
+        if port and self._on_found is not None:
+            self._on_found([written(addr[0], port)])
 
     def _joined(self, _: object) -> None:
-        if self._found is not None and self._datagram:
+        if self._on_found is not None and self._datagram:
             self._announcer.start(self._interval_s)
 
     def _announce(self) -> None:
@@ -148,7 +148,7 @@ class MulticastDiscovery(DatagramProtocol):
 
         The network may not be up yet on a host that is booting.
         """
-        if self._found is not None:
+        if self._on_found is not None:
             self._log_error(failure.getErrorMessage())
             self._next = self._reactor.callLater(self._interval_s, self.startProtocol)
 
@@ -178,18 +178,18 @@ class DnsDiscovery:
         self._reactor = reactor
         self._log_throttle = LogThrottle(reactor, REPEAT_S)
         self._resolving: set[tuple[str, int]] = set()
-        self._found: Found | None = None
+        self._on_found: OnFound | None = None
         self._poller = LoopingCall(self._poll)
         self._poller.clock = reactor
 
-    def start(self, port: int, found: Found) -> None:
+    def start(self, port: int, found: OnFound) -> None:
         """Start resolving the names, and call ``found`` with the resulting addresses."""
-        self._found = found
+        self._on_found = found
         self._poller.start(self._interval_s)
 
     def stop(self) -> None:
         """Stop resolving."""
-        self._found = None
+        self._on_found = None
         if self._poller.running:
             self._poller.stop()
 
@@ -201,11 +201,11 @@ class DnsDiscovery:
 
     def _resolved(self, name: tuple[str, int], hosts: list[str]) -> None:
         self._resolving.discard(name)
-        if self._found is None:
+        if self._on_found is None:
             return
         if not hosts and self._log_throttle.due(name[0]) is not None:
             log.warn("{section}.find: {name} has no address", section=self._section, name=name[0])
-        self._found([written(host, name[1]) for host in hosts])
+        self._on_found([written(host, name[1]) for host in hosts])
 
 
 @implementer(IResolutionReceiver)

@@ -71,14 +71,14 @@ class LearnerAdmission:
         self._group = group
         self._connected = there
         self._absences = absences
-        self._asked = False
+        self._change_pending = False
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Make the pending membership changes, one at a time."""
         group, there = self._group, self._connected()
         learners = {node for node in group.status().learners if node in MEMBERS} if group.leading else set()
         gone = self._absences.overdue(learners - there)
-        if self._asked or not group.leading:
+        if self._change_pending or not group.leading:
             return
         if there - learners:
             self._change(group.add_learner, min(there - learners), "member {node} has joined the cluster")
@@ -87,12 +87,12 @@ class LearnerAdmission:
 
     def _change(self, ask: Callable[..., object], node: int, line: str) -> None:
         def done(members: object, error: RelayError | None) -> None:
-            self._asked = False
+            self._change_pending = False
             if error is None:  # otherwise it is retried at the next poll
                 log.info(line, node=node)
-                self.look()
+                self.poll()
 
-        self._asked = True
+        self._change_pending = True
         ask(node, done)
 
 
@@ -123,7 +123,9 @@ class DynamicMembers:
         self._refuse = refuse
         own = config.members
         options = PeerFinderOptions(nodes_max=config.links_max, direct_max=own.direct_max, forget_s=own.forget_s)
-        self._finders = [PeerFinder(config.node, each, random, options, self._stays) for each in (messages, raft)]
+        self._finders = [
+            PeerFinder(config.node, each, random, options, self._is_permanent) for each in (messages, raft)
+        ]
         self._registries: Sequence[IRegistry] = ()
         self._groups: MultiRaft | None = None
         self._admission: LearnerAdmission | None = None
@@ -146,7 +148,7 @@ class DynamicMembers:
         self._groups = groups
         absences = AbsenceTracker(self._raft.reactor.seconds, self._config.members.forget_s)
         if FIRST in groups.groups:
-            self._admission = LearnerAdmission(groups.groups[FIRST], self.there, absences)
+            self._admission = LearnerAdmission(groups.groups[FIRST], self.connected_nodes, absences)
 
     def stop(self) -> None:
         """Stop discovery and polling."""
@@ -156,9 +158,9 @@ class DynamicMembers:
             each.stop()
         self._finders[0].stop()
 
-    def there(self) -> set[int]:
+    def connected_nodes(self) -> set[int]:
         """Return the members that have Raft links with this node in both directions."""
-        return {node for node in self._raft.there() if node in MEMBERS}
+        return {node for node in self._raft.connected_nodes() if node in MEMBERS}
 
     def check(self, hello: Hello) -> tuple[int, str] | None:
         """Check a peer's handshake message against the rules for members and join tokens.
@@ -174,16 +176,16 @@ class DynamicMembers:
             return REFUSED_PROTOCOL, "members with tokens cannot link to one another"
         if ticket is not None and ticket.ends_s <= self._wall_s():
             return REFUSED_PROTOCOL, ENDED
-        if self._is_anothers(hello):
+        if self._uses_other_token(hello):
             return REFUSED_NODE, f"another member has the ID {hello.node}: restart this one to pick a new ID"
         if config.alone:
             return REFUSED_PROTOCOL, "a single-node cluster accepts no members: add more nodes to cluster.peers"
-        there = {node for node in self._messages.there() if node in MEMBERS}
+        there = {node for node in self._messages.connected_nodes() if node in MEMBERS}
         if not config.is_member and len(there - {hello.node}) >= config.members.count_max:
             return REFUSED_PROTOCOL, f"the cluster has {len(there)} members, the limit (cluster.members.count_max)"
         return None
 
-    def met(self, hello: Hello) -> None:
+    def hello_received(self, hello: Hello) -> None:
         """Record the join token with which a node authenticated. If the node used the cluster secret, clear the record.
         """
         self._holders[hello.node] = ticket_of(hello)
@@ -196,27 +198,27 @@ class DynamicMembers:
         """
         if not self._config.is_member:
             if self._admission is not None:
-                self._admission.look()
+                self._admission.poll()
             return
         finder = self._finders[0]
         finder.learn(known)
         for node, dialer in self._messages.dialers.items():
             if node not in MEMBERS and node not in self._raft.dropped:
                 self._raft.point(node, dialer.address)
-        if self.ticket is None and not finder.crowded:
+        if self.ticket is None and not finder.at_direct_limit:
             for path in known.values():
                 if path.role != LEAF:
                     finder.dial(path)
 
-    def _is_anothers(self, hello: Hello) -> bool:
+    def _uses_other_token(self, hello: Hello) -> bool:
         ticket = ticket_of(hello)
         return ticket is not None and self._holders.get(hello.node, ticket) != ticket
 
     def _found(self, addresses: Iterable[str]) -> None:
-        if self._config.is_member and all(node in MEMBERS for node in self._messages.there()):
-            self._finders[0].found(addresses)
+        if self._config.is_member and all(node in MEMBERS for node in self._messages.connected_nodes()):
+            self._finders[0].add_addresses(addresses)
 
-    def _stays(self, node: int) -> bool:
+    def _is_permanent(self, node: int) -> bool:
         return node not in MEMBERS and not self._config.is_member
 
     def _poll(self) -> None:
@@ -227,14 +229,14 @@ class DynamicMembers:
         for link in (*self._raft.incoming, *filter(None, dialled)):
             peer = link.handshake.peer
             ticket = ticket_of(peer)
-            if peer is not None and ticket is not None and (ticket.ends_s <= now_s or self._is_anothers(peer)):
+            if peer is not None and ticket is not None and (ticket.ends_s <= now_s or self._uses_other_token(peer)):
                 link.end()
         for finder in self._finders:
-            finder.look()
+            finder.poll()
         for node in self._holders.keys() - self._raft.dialers.keys() - self._messages.dialers.keys():
             del self._holders[node]
         if self._groups is not None and self._admission is not None:
-            self._admission.look()
-            known = self._groups.turn.out.nodes
+            self._admission.poll()
+            known = self._groups.batcher.outbound.nodes
             for node in [node for node in known if node in MEMBERS and node not in self._raft.dialers]:
                 del known[node]

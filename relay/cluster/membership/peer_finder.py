@@ -28,7 +28,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.cluster.links.frames import LANES
-from relay.cluster.links.handshake import ANYBODY, Handshake, Hello
+from relay.cluster.links.handshake import ANY_NODE, Handshake, Hello
 from relay.cluster.links.link import IncomingLink, OutgoingLink
 from relay.cluster.links.transport import TcpTransport
 from relay.cluster.routing.multihop.codec import HUB, PathAdvertisement
@@ -54,21 +54,21 @@ class DialBackTransport(TcpTransport):
         self._node = node
         self._accepted = self.incoming  # the incoming links of the transport that owns the port
 
-    def also(self, other: DialBackTransport) -> None:
+    def share_port_with(self, other: DialBackTransport) -> None:
         """Also accept incoming links for the transport ``other``, so that two kinds of traffic can share one port."""
-        self.others[other.purpose] = other
+        self.siblings[other.purpose] = other
         other._accepted = self.incoming
 
-    def there(self) -> set[int]:
+    def connected_nodes(self) -> set[int]:
         """Return the nodes that have links in both directions.
 
         An outgoing link alone does not show that a node is alive. If the node's host disappears, that link stays open
         until TCP times out. An incoming link, by contrast, is closed when nothing arrives on it for a while.
         """
         incoming_nodes = {link.node for link in self._accepted if link.purpose == self.purpose and not link.ended}
-        return {node for node in incoming_nodes if self.stands(node)}
+        return {node for node in incoming_nodes if self.is_established(node)}
 
-    def _came(self, link: IncomingLink, hello: Hello) -> None:
+    def _link_accepted(self, link: IncomingLink, hello: Hello) -> None:
         if hello.node == self._node:
             link.end()  # this node found itself
             return
@@ -77,10 +77,10 @@ class DialBackTransport(TcpTransport):
             host, port = getattr(link.transport.getPeer(), "host", ""), int(hello.address)
             address = endpoint_of(written(host, port)) if host and 0 < port <= PORT_MAX else ""
             hello = msgspec.structs.replace(hello, address=address)
-            dialer = self.others.get(hello.purpose, self).dialers.get(hello.node)
+            dialer = self.siblings.get(hello.purpose, self).dialers.get(hello.node)
             if dialer is not None and dialer.link is None and address:
                 dialer.address = address  # an address learned from another node may be valid only on that node
-        super()._came(link, hello)
+        super()._link_accepted(link, hello)
 
     def point(self, node: int, address: str) -> None:
         """Start dialling ``node`` at ``address``.
@@ -96,10 +96,10 @@ class DialBackTransport(TcpTransport):
         dialer = self.dialers.get(node)
         return "" if dialer is None else dialer.address
 
-    def stands(self, node: int) -> bool:
+    def is_established(self, node: int) -> bool:
         """Return whether the outgoing link to ``node`` is established."""
         dialer = self.dialers.get(node)
-        return dialer is not None and dialer.link is not None and dialer.link.stands
+        return dialer is not None and dialer.link is not None and dialer.link.is_established
 
     def forget(self, node: int) -> None:
         """Stop dialling ``node``, without recording it as removed."""
@@ -140,8 +140,8 @@ class AddressProbe:
         self._done = done
         self._node = 0
         self._link: OutgoingLink | None = None
-        self._late = reactor.callLater(PROBE_S, self.end)
-        factory = Factory.forProtocol(lambda: OutgoingLink(handshake, (0,) * LANES, self._up, self._lost))
+        self._timeout = reactor.callLater(PROBE_S, self.end)
+        factory = Factory.forProtocol(lambda: OutgoingLink(handshake, (0,) * LANES, self._link_up, self._link_lost))
         factory.noisy = False
         self._connecting: Deferred[Any] = clientFromString(reactor, endpoint_of(address)).connect(factory)
 
@@ -160,19 +160,19 @@ class AddressProbe:
         if not link.ended:
             self._link = link
 
-    def _up(self, link: OutgoingLink, hello: Hello) -> None:
+    def _link_up(self, link: OutgoingLink, hello: Hello) -> None:
         self._node = hello.node
         link.end()
 
-    def _lost(self, link: OutgoingLink, why: RemoteProtocolError | None) -> None:
+    def _link_lost(self, link: OutgoingLink, why: RemoteProtocolError | None) -> None:
         self._finish(str(why or "it closed the connection or did not respond"))
 
     def _failed(self, failure: Failure) -> None:
         self._finish(failure.getErrorMessage())
 
     def _finish(self, why: str) -> None:
-        if self._late.active():
-            self._late.cancel()
+        if self._timeout.active():
+            self._timeout.cancel()
         self._done(self._node, why)
 
 
@@ -210,31 +210,31 @@ class PeerFinder:
         self._links = links
         self._random = random
         self._options = options
-        self._stays = stays
-        self._at: dict[str, int] = {}  # which node was found at an address
+        self._is_permanent = stays
+        self._node_by_address: dict[str, int] = {}  # which node was found at an address
         self._probes: dict[str, AddressProbe] = {}
-        self._known: Mapping[int, PathAdvertisement] = {}
+        self._advertised: Mapping[int, PathAdvertisement] = {}
         self._absences = AbsenceTracker(links.reactor.seconds, options.forget_s)
         self._log_throttle = LogThrottle(links.reactor, REPEAT_S)
 
     @property
-    def crowded(self) -> bool:
+    def at_direct_limit(self) -> bool:
         """Whether this node knows of at least ``direct_max`` others. New links are then made only to hubs."""
-        return len(self._known.keys() | self._links.dialers.keys()) >= self._options.direct_max
+        return len(self._advertised.keys() | self._links.dialers.keys()) >= self._options.direct_max
 
     def stop(self) -> None:
         """Abort all probes."""
         for probe in list(self._probes.values()):
             probe.end()
 
-    def found(self, addresses: Iterable[str]) -> None:
+    def add_addresses(self, addresses: Iterable[str]) -> None:
         """Probe the ``HOST:PORT`` addresses that a registry has discovered."""
         dialers, options = self._links.dialers, self._options
-        if self.crowded and any(each.role == HUB for each in self._known.values()):
+        if self.at_direct_limit and any(each.role == HUB for each in self._advertised.values()):
             return
         # Shuffled, so that no address is skipped every time when only some can be probed.
         for address in sorted(addresses, key=lambda _: self._random()):
-            node = self._at.get(address)
+            node = self._node_by_address.get(address)
             if node == self._node or node in dialers or address in self._probes:
                 continue
             if len(dialers) + len(self._probes) >= options.nodes_max:
@@ -250,7 +250,7 @@ class PeerFinder:
 
     def learn(self, known: Mapping[int, PathAdvertisement]) -> None:
         """Record the nodes that peers advertise, and dial the hubs among them."""
-        self._known = known
+        self._advertised = known
         for path in known.values():
             if path.role == HUB:
                 self.dial(path)
@@ -258,31 +258,35 @@ class PeerFinder:
     def dial(self, path: PathAdvertisement) -> None:
         """Dial a node at the address that a peer advertised."""
         links = self._links
-        if links.stands(path.node) or path.node in links.dropped or not _is_tcp(path.address):
+        if links.is_established(path.node) or path.node in links.dropped or not _is_tcp(path.address):
             return
         if path.node in links.dialers or len(links.dialers) < self._options.nodes_max:
             links.point(path.node, path.address)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Stop dialling nodes that have been absent for too long."""
         links = self._links
-        for node in self._absences.overdue(n for n in links.dialers.keys() - links.there() if not self._stays(n)):
+        for node in self._absences.overdue(
+            n for n in links.dialers.keys() - links.connected_nodes() if not self._is_permanent(n)
+        ):
             links.forget(node)
-        for address, node in list(self._at.items()):
+        for address, node in list(self._node_by_address.items()):
             if node != self._node and node not in links.dialers:
-                del self._at[address]
+                del self._node_by_address[address]
 
     def _probe(self, address: str) -> None:
         def done(node: int, why: str) -> None:
             del self._probes[address]
             if node:
-                self._at[address] = node
+                self._node_by_address[address] = node
                 if node != self._node and node not in self._links.dropped:
                     self._links.add(node, endpoint_of(address))
             elif self._log_throttle.due(address) is not None:
                 log.info("no node answers at {address}: {why}", address=address, why=why)
 
-        probe = self._probes[address] = AddressProbe(address, self._links.handshake(ANYBODY), self._links.reactor, done)
+        probe = self._probes[address] = AddressProbe(
+            address, self._links.handshake(ANY_NODE), self._links.reactor, done
+        )
         probe.begin()
 
 

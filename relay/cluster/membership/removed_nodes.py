@@ -30,10 +30,18 @@ log = Logger(namespace="relay.cluster.membership")
 
 
 class RemovedNodes:
-    """Drops the links to removed nodes. Call ``look`` once before the groups apply any entries, then periodically."""
+    """Drops the links to removed nodes. Call ``poll`` once before the groups apply any entries, then periodically."""
 
     __slots__ = (
-        "_dropped", "_ever_members", "_members", "_node", "_removed", "_replaying", "_replicas", "_seen", "_transport",
+        "_configurations",
+        "_dropped",
+        "_ever_members",
+        "_members",
+        "_node",
+        "_removed",
+        "_replaying",
+        "_replicas",
+        "_transport",
     )  # fmt: skip
 
     def __init__(
@@ -44,13 +52,13 @@ class RemovedNodes:
         self._transport = transport
         self._ever_members = set(founders)  # current and former members
         self._members: frozenset[int] = frozenset()
-        self._seen: dict[int, Configuration] = {}  # each group's configuration at the last poll
+        self._configurations: dict[int, Configuration] = {}  # each group's configuration at the last poll
         self._dropped: set[int] = set()
         self._removed = False
         # Groups that are still replaying their logs, which may contain membership changes.
         self._replaying = {number: replica.raw.raft.log.last_index for number, replica in replicas.items()}
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Drop the nodes that are no longer members, and redial those that were added back."""
         self._find_members()
         if not self._members or self._is_replaying():
@@ -75,11 +83,11 @@ class RemovedNodes:
         changed = False
         for number, replica in self._replicas.items():
             configuration = replica.raw.raft.configuration
-            if self._seen.get(number) is not configuration:
-                self._seen[number] = configuration
+            if self._configurations.get(number) is not configuration:
+                self._configurations[number] = configuration
                 changed = True
         if changed:
-            every = self._seen.values()
+            every = self._configurations.values()
             self._members = frozenset().union(*(each.incoming | each.outgoing | each.learners for each in every))
             # DynamicMembers removes the non-voting members.
             self._ever_members |= {node for node in self._members if node not in MEMBERS}

@@ -27,24 +27,24 @@ class ApplyThrottle:
         mark: Schedules a call to ``proceed``.
     """
 
-    __slots__ = ("_apply", "_machine", "_mark", "waiting")
+    __slots__ = ("_apply", "_machine", "_wake", "waiting")
 
     def __init__(
         self, machine: IFileReplicaMachine, apply: Callable[[Message], object], mark: Callable[[], object]
     ) -> None:
         self._machine = machine
         self._apply = apply
-        self._mark = mark
+        self._wake = mark
         self.waiting: deque[Message] = deque()
 
-    def take(self, message: Message) -> None:
+    def submit(self, message: Message) -> None:
         """Apply a batch of entries now, or queue it until the state machine has capacity."""
         self.waiting.append(message)
         self.proceed()
 
     def proceed(self) -> None:
         """Apply as many queued batches as the state machine accepts."""
-        while self.waiting and self._machine.takes(self._mark):
+        while self.waiting and self._machine.takes(self._wake):
             self._apply(self.waiting.popleft())
 
     def finish(self) -> None:

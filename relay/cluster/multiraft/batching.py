@@ -68,7 +68,7 @@ class ReadyBatcher:
         self.sending = 0
         self.receiving = 0
         self.counters = Counters()
-        self.out = PeerBatches(transport, options.frame_bytes_max)
+        self.outbound = PeerBatches(transport, options.frame_bytes_max)
         self.replicas: dict[int, Replica] = {}
         self.active: dict[int, Replica] = {}  # those that are not quiet
         self.queue = LogQueue(stores.log, self._appended)
@@ -77,15 +77,15 @@ class ReadyBatcher:
         self._at_turn_end = at_turn_end
         self._random_below = random_below
         self._on_fatal = on_fatal
-        self._marked: dict[Replica, None] = {}
+        self._dirty: dict[Replica, None] = {}
         self._flushing = False
         self._scheduled = False
 
     # --- ReplicaHost ------------------------------------------------------------------------------------------------
 
-    def mark(self, replica: Replica) -> None:
+    def schedule(self, replica: Replica) -> None:
         """Schedule ``replica.work`` for the end of this reactor iteration."""
-        self._marked[replica] = None
+        self._dirty[replica] = None
         if not self._scheduled and not self._flushing:
             self._scheduled = True
             self._at_turn_end(self.flush)
@@ -94,7 +94,7 @@ class ReadyBatcher:
         """Start ticking ``replica``."""
         self.active[replica.number] = replica
 
-    def rest(self, replica: Replica) -> None:
+    def stop_ticking(self, replica: Replica) -> None:
         """Stop ticking ``replica``."""
         self.active.pop(replica.number, None)
 
@@ -108,7 +108,7 @@ class ReadyBatcher:
 
     # --- SnapshotHost -----------------------------------------------------------------------------------------------
 
-    def note(self, form: str, **values: object) -> None:
+    def warn(self, form: str, **values: object) -> None:
         """Log a warning."""
         log.warn(form, **values)
 
@@ -120,7 +120,7 @@ class ReadyBatcher:
         if self._flushing or self.failed is not None:
             return
         if self.closed:
-            self.tell()  # deliver the errors for rejected requests
+            self.run_callbacks()  # deliver the errors for rejected requests
             return
         self._flushing = True
         try:
@@ -132,17 +132,17 @@ class ReadyBatcher:
 
     def _work(self) -> None:
         for _ in range(ROUNDS_MAX):
-            marked, self._marked = self._marked, {}
+            marked, self._dirty = self._dirty, {}
             for replica in marked:
                 replica.work()
             self.blocked = not self.queue.flush()
-            for node, group in self.out.flush():
+            for node, group in self.outbound.flush():
                 replica = self.replicas[group]
                 replica.raw.report_unreachable(node)
-                self._marked[replica] = None
+                self._dirty[replica] = None
             if self.outcomes:
-                self.tell()
-            if not self._marked:
+                self.run_callbacks()
+            if not self._dirty:
                 return
         raise InternalError("this node's Raft groups keep waking each other")
 
@@ -154,7 +154,7 @@ class ReadyBatcher:
         except Exception as error:  # noqa: BLE001 - as in ``flush``
             self.fail(error)
 
-    def tell(self) -> None:
+    def run_callbacks(self) -> None:
         """Call the callbacks of finished requests. If a callback raises, the remaining callbacks still run."""
         finished = self.outcomes[:]
         self.outcomes.clear()

@@ -47,8 +47,8 @@ class FastFailover:
         for replica in led:
             replica.wake()
             replica.raw.forget_leader()
-            self._host.mark(replica)
-        self._later({each: each.raw.raft.term for each in led}, 1, ticks + options.election_ticks)
+            self._host.schedule(replica)
+        self._schedule_campaign({each: each.raw.raft.term for each in led}, 1, ticks + options.election_ticks)
 
     def stop(self) -> None:
         """Cancel all scheduled campaigns."""
@@ -57,7 +57,7 @@ class FastFailover:
                 call.cancel()
         self._calls.clear()
 
-    def _later(self, replicas: dict[Replica, int], attempt: int, last_tick: int) -> None:
+    def _schedule_campaign(self, replicas: dict[Replica, int], attempt: int, last_tick: int) -> None:
         """Schedule a campaign. ``replicas`` maps each replica to the term of its lost leader."""
         options = self._host.options
         low, high = options.campaign_ms_min, options.campaign_ms_max
@@ -77,14 +77,14 @@ class FastFailover:
                 replica.wake()
                 replica.raw.campaign()
                 self.started += 1
-                self._host.mark(replica)
+                self._host.schedule(replica)
         except Exception as error:  # noqa: BLE001 - an inconsistent Raft core must stop the node
             self._host.fail(error)
             return
         if due:
             attempt += 1
         if leaderless and attempt <= self._host.options.campaigns and (due or self._host.ticks < last_tick):
-            self._later(leaderless, attempt, last_tick)
+            self._schedule_campaign(leaderless, attempt, last_tick)
 
 
 def _awaits_votes(raft: RaftState, lost_term: int) -> bool:

@@ -98,7 +98,7 @@ class RaftGroup:
         For a group whose state machine is stored in a file, the allowance is twice the amount by which the log may grow
         between snapshots. Other groups have an allowance of 0.
         """
-        return 2 * self._snapshots.taking.interval_bytes()
+        return 2 * self._snapshots.builder.interval_bytes()
 
     def propose(self, data: bytes, done: Done) -> None:
         """Propose ``data``, and call ``done`` once it has been committed and applied locally."""
@@ -113,7 +113,7 @@ class RaftGroup:
         else:
             proposals.add(data, done, host.ticks)
             replica.wake()
-            host.mark(replica)
+            host.schedule(replica)
 
     def read_index(self, done: Done) -> None:
         """Call ``done`` once the state machine reflects every write acknowledged before this call."""
@@ -126,7 +126,7 @@ class RaftGroup:
         else:
             replica.reads.add(done, host.ticks)
             replica.wake()
-            host.mark(replica)
+            host.schedule(replica)
 
     def status(self) -> GroupStatus:
         """Return the group's current state on this node."""
@@ -145,7 +145,7 @@ class RaftGroup:
             last=log.last_index,
             committed=log.committed,
             applied=replica.applier.index,
-            snapshot=self._snapshots.taking.newest_index,
+            snapshot=self._snapshots.builder.newest_index,
             voters=conf_state.voters,
             learners=conf_state.learners,
             outgoing=conf_state.voters_outgoing,
@@ -181,7 +181,7 @@ class RaftGroup:
         replica.wake()
         replica.changes.transferring(host.ticks + 2 * host.options.election_ticks, target, done)
         replica.raw.transfer_leadership(target)
-        host.mark(replica)
+        host.schedule(replica)
 
     def add_learner(self, node: int, done: Done) -> None:
         """Add ``node`` as a learner, which receives the log but does not vote."""
@@ -232,12 +232,12 @@ class RaftGroup:
 
         Two snapshots are retained. The log is compacted only up to the older one.
         """
-        self._snapshots.taking.take(done)
+        self._snapshots.builder.take(done)
 
     def _change(self, change: ConfChange, done: Done) -> None:
         replica = self._replica
         raft = replica.raw.raft
-        if not replica.leads():
+        if not replica.can_append():
             where = f"node {raft.lead} leads" if raft.lead not in (NONE, self.node) else "no leader is known"
             self._complete(done, Unavailable(f"only the leader can change the membership: {where}"))
             return
@@ -254,12 +254,12 @@ class RaftGroup:
             )
             return
         replica.changes.proposed(raft.log.last_index, raft.term, done)
-        replica.host.mark(replica)
+        replica.host.schedule(replica)
 
     def _best_successor(self) -> int:
         """Return the reachable voter that has replicated the most of this node's log, or 0 if no voter is reachable."""
         raft = self._replica.raw.raft
-        linked = self._replica.host.out.linked_to
+        linked = self._replica.host.outbound.linked_to
         voters = raft.configuration.incoming
         found = [(pr.match, -node) for node, pr in raft.peers if node in voters and linked(node)]
         return -max(found)[1] if found else NONE
@@ -273,4 +273,4 @@ class RaftGroup:
         """Arrange for ``done`` to be called with the outcome at the end of this reactor iteration."""
         replica = self._replica
         replica.host.outcomes.append((done, result, error))
-        replica.host.mark(replica)
+        replica.host.schedule(replica)

@@ -43,11 +43,11 @@ class FrameDispatcher:
 
     Attributes:
         unknown: The number of messages dropped because their group does not exist here.
-        said: The handler for broadcasts that do not belong to any Raft group. It may raise ``RemoteProtocolError``.
+        on_broadcast: The handler for broadcasts that do not belong to any Raft group. It may raise ``RemoteProtocolError``.
         on_clock: Called with a node's ID and the reading of that node's clock, as Unix time in milliseconds.
     """
 
-    __slots__ = ("_host", "_receive", "_replicas", "_snapshots", "on_clock", "said", "unknown")
+    __slots__ = ("_host", "_receive", "_replicas", "_snapshots", "on_broadcast", "on_clock", "unknown")
 
     def __init__(
         self, host: ReplicaHost, replicas: Mapping[int, Replica], snapshots: Mapping[int, GroupSnapshots]
@@ -55,19 +55,19 @@ class FrameDispatcher:
         self._host = host
         self._replicas = replicas
         self._snapshots = snapshots
-        self.said: Callable[[bytes], object] | None = None
+        self.on_broadcast: Callable[[bytes], object] | None = None
         self.on_clock: Callable[[int, int], object] | None = None
         self.unknown = 0
         self._receive = {
-            frames.RAFT: self._raft,
-            frames.BEATS: self._beats,
-            frames.BEATS_BACK: self._beats_back,
-            frames.PROPOSE: self._propose,
-            frames.PLACED: self._placed,
-            frames.CHUNK: self._chunk,
-            frames.CHUNK_BACK: self._chunk_back,
-            frames.SAID: self._said,
-            frames.REBUILD: self._rebuild,
+            frames.RAFT: self._handle_raft,
+            frames.HEARTBEATS: self._handle_heartbeats,
+            frames.HEARTBEAT_RESPONSES: self._handle_heartbeat_responses,
+            frames.PROPOSE: self._handle_propose,
+            frames.PROPOSE_RESPONSE: self._handle_propose_response,
+            frames.CHUNK: self._handle_chunk,
+            frames.CHUNK_RESPONSE: self._handle_chunk_response,
+            frames.BROADCAST: self._handle_broadcast,
+            frames.REBUILD: self._handle_rebuild,
             frames.CLOCK: self._clock,
         }
 
@@ -78,16 +78,16 @@ class FrameDispatcher:
             raise RemoteProtocolError(f"a frame of kind {frame[0]}" if frame else "an empty frame")
         receive(node, frame)
 
-    def _said(self, node: int, frame: bytes) -> None:
-        if self.said is not None:
-            self.said(frame[1:])
+    def _handle_broadcast(self, node: int, frame: bytes) -> None:
+        if self.on_broadcast is not None:
+            self.on_broadcast(frame[1:])
 
     def _clock(self, node: int, frame: bytes) -> None:
         now_ms = frames.decode_clock(frame)
         if self.on_clock is not None:
             self.on_clock(node, now_ms)
 
-    def _rebuild(self, node: int, frame: bytes) -> None:
+    def _handle_rebuild(self, node: int, frame: bytes) -> None:
         request = frames.decode_rebuild(frame)
         if self._replica(request.group) is not None:
             self._snapshots[request.group].rebuilding.requested(node, request)
@@ -98,7 +98,7 @@ class FrameDispatcher:
             self.unknown += 1
         return replica
 
-    def _raft(self, node: int, frame: bytes) -> None:
+    def _handle_raft(self, node: int, frame: bytes) -> None:
         for group, message in frames.decode_raft(frame):
             sender = node if message.type in SENT_FOR_OTHERS else message.from_
             if sender != node or message.to != self._host.node or message.type in NOT_IN_RAFT_FRAMES:
@@ -111,38 +111,38 @@ class FrameDispatcher:
             if replica is not None:
                 replica.receive(message)
 
-    def _beats(self, node: int, frame: bytes) -> None:
-        for beat in frames.decode_beats(frame):
+    def _handle_heartbeats(self, node: int, frame: bytes) -> None:
+        for beat in frames.decode_heartbeats(frame):
             replica = self._replica(beat.group)
             if replica is not None:
-                replica.receive_beat(node, beat)
+                replica.receive_heartbeat(node, beat)
 
-    def _beats_back(self, node: int, frame: bytes) -> None:
-        for beat in frames.decode_beats_back(frame):
+    def _handle_heartbeat_responses(self, node: int, frame: bytes) -> None:
+        for beat in frames.decode_heartbeat_responses(frame):
             replica = self._replica(beat.group)
             if replica is not None:
-                replica.receive_beat_back(node, beat)
+                replica.receive_heartbeat_response(node, beat)
 
-    def _propose(self, node: int, frame: bytes) -> None:
+    def _handle_propose(self, node: int, frame: bytes) -> None:
         propose = frames.decode_propose(frame)
         replica = self._replica(propose.group)
         if replica is not None:
             replica.receive_propose(node, propose)
 
-    def _placed(self, node: int, frame: bytes) -> None:
-        placed = frames.decode_placed(frame)
+    def _handle_propose_response(self, node: int, frame: bytes) -> None:
+        placed = frames.decode_propose_response(frame)
         replica = self._replica(placed.group)
         if replica is not None and placed.boot == self._host.boot:
             index, applied = placed.index, replica.applier.index
-            replica.proposals.answered(placed.number, index, placed.term, applied, self._host.ticks)
-            self._host.mark(replica)
+            replica.proposals.leader_responded(placed.number, index, placed.term, applied, self._host.ticks)
+            self._host.schedule(replica)
 
-    def _chunk(self, node: int, frame: bytes) -> None:
+    def _handle_chunk(self, node: int, frame: bytes) -> None:
         chunk = frames.decode_chunk(frame)
         if self._replica(chunk.group) is not None:
             self._snapshots[chunk.group].receiving.receive(node, chunk)
 
-    def _chunk_back(self, node: int, frame: bytes) -> None:
-        back = frames.decode_chunk_back(frame)
+    def _handle_chunk_response(self, node: int, frame: bytes) -> None:
+        back = frames.decode_chunk_response(frame)
         if self._replica(back.group) is not None:
             self._snapshots[back.group].sending.acknowledged(node, back)

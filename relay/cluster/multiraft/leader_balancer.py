@@ -24,64 +24,73 @@ TRANSFERS_MAX: Final = 16
 class LeaderBalancer:
     """Decides when this node transfers the leadership of its Raft groups, and to which node."""
 
-    __slots__ = ("_deadline", "_failed_targets", "_given", "_groups", "_host", "_replicas", "_retired", "handed_over")
+    __slots__ = (
+        "_deadline",
+        "_failed_targets",
+        "_groups",
+        "_host",
+        "_on_retired",
+        "_replicas",
+        "_transfer_targets",
+        "transfer_count",
+    )
 
     def __init__(self, host: ReplicaHost, replicas: Mapping[int, Replica], groups: Mapping[int, RaftGroup]) -> None:
         self._host = host
         self._replicas = replicas
         self._groups = groups
-        self._retired: Callable[[], object] | None = None
+        self._on_retired: Callable[[], object] | None = None
         self._deadline = 0
-        self._given: dict[int, int] = {}  # the target of each transfer at the last check
+        self._transfer_targets: dict[int, int] = {}  # the target of each transfer at the last check
         self._failed_targets: set[int] = set()
-        self.handed_over = 0
+        self.transfer_count = 0
 
     def tick(self) -> None:
         """Rebalance leadership if a check is due. During shutdown, continue to hand over all groups instead."""
-        if self._retired is not None:
-            self._retire_some()
-        elif len(self._groups) > 1 and self._host.ticks % self._host.options.spread_ticks == 0:
-            self._spread_some()
+        if self._on_retired is not None:
+            self._retire_step()
+        elif len(self._groups) > 1 and self._host.ticks % self._host.options.balance_ticks == 0:
+            self._balance_step()
 
     def retire(self, done: Callable[[], object]) -> None:
         """Transfer the leadership of every group that has a reachable successor.
 
         ``done`` is called when the transfers have finished, or after two election timeouts.
         """
-        self._retired = done
+        self._on_retired = done
         self._deadline = self._host.ticks + 2 * self._host.options.election_ticks
-        self._retire_some()
+        self._retire_step()
 
-    def relieve(self) -> None:
+    def transfer_all(self) -> None:
         """Hand over every group that this node leads, because its log is full.
 
         A leader with a full log would block every write to its groups.
         """
         for number, replica in self._replicas.items():
-            if replica.raw.raft.lead_transferee == NONE and self._can_give(replica):
-                self._groups[number].transfer(0, self._handed_over)
+            if replica.raw.raft.lead_transferee == NONE and self._can_transfer(replica):
+                self._groups[number].transfer(0, self._transfer_done)
 
-    def _retire_some(self) -> None:
-        led = [number for number, replica in self._replicas.items() if self._can_give(replica)]
+    def _retire_step(self) -> None:
+        led = [number for number, replica in self._replicas.items() if self._can_transfer(replica)]
         if not led or self._host.ticks >= self._deadline:
-            retired, self._retired = self._retired, None
+            retired, self._on_retired = self._on_retired, None
             if retired is not None:
                 retired()
             return
         for number in led:
             if self._replicas[number].raw.raft.lead_transferee == NONE:
-                self._groups[number].transfer(0, self._handed_over)
+                self._groups[number].transfer(0, self._transfer_done)
 
-    def _can_give(self, replica: Replica) -> bool:
+    def _can_transfer(self, replica: Replica) -> bool:
         raft = replica.raw.raft
-        linked = self._host.out.linked_to
+        linked = self._host.outbound.linked_to
         return raft.role == LEADER and any(linked(node) for node in raft.configuration.incoming if node != raft.id)
 
-    def _spread_some(self) -> None:
-        for number, node in self._given.items():
+    def _balance_step(self) -> None:
+        for number, node in self._transfer_targets.items():
             kept = self._replicas[number].raw.raft.lead == node
             (self._failed_targets.discard if kept else self._failed_targets.add)(node)
-        self._given.clear()
+        self._transfer_targets.clear()
         led: Counter[int] = Counter({self._host.node: 0})
         mine = []
         for number, replica in self._replicas.items():
@@ -91,7 +100,7 @@ class LeaderBalancer:
             if raft.role == LEADER:
                 mine.append(number)
                 for node in raft.configuration.incoming:
-                    if self._host.out.linked_to(node):
+                    if self._host.outbound.linked_to(node):
                         led[node] += 0
         share = -(-len(self._replicas) // len(led))
         for number in mine[: min(TRANSFERS_MAX, len(mine) - share)] if len(mine) > share else ():
@@ -100,14 +109,14 @@ class LeaderBalancer:
             able = [
                 (node in self._failed_targets, led[node], node)
                 for node, pr in raft.peers
-                if node in raft.configuration.incoming and pr.match == last and self._host.out.linked_to(node)
+                if node in raft.configuration.incoming and pr.match == last and self._host.outbound.linked_to(node)
                 and led[node] < share and node not in self._replicas[number].copying_to
             ]  # fmt: skip
             if able and raft.lead_transferee == NONE:
-                target = self._given[number] = min(able)[2]
+                target = self._transfer_targets[number] = min(able)[2]
                 led[target] += 1
-                self._groups[number].transfer(target, self._handed_over)
+                self._groups[number].transfer(target, self._transfer_done)
 
-    def _handed_over(self, _: object, error: RelayError | None) -> None:
+    def _transfer_done(self, _: object, error: RelayError | None) -> None:
         if error is None:
-            self.handed_over += 1
+            self.transfer_count += 1

@@ -26,15 +26,15 @@ from relay.errors import Full
 SUBMISSION_BYTES: Final = 4 << 20
 """The payload size after which a new submission is started. A single write may be larger."""
 
-Answers = list[tuple[Replica, Message]]
+Responses = list[tuple[Replica, Message]]
 
 
 class _Submission:
-    __slots__ = ("answers", "must_sync", "size", "with_entries", "writes")
+    __slots__ = ("must_sync", "responses", "size", "with_entries", "writes")
 
     def __init__(self) -> None:
         self.writes: list[Any] = []
-        self.answers: Answers = []
+        self.responses: Responses = []
         self.with_entries: set[int] = set()  # the log accepts one such write per group
         self.size = 0
         self.must_sync = False
@@ -51,7 +51,7 @@ class LogQueue:
         # Oldest first; only the last one grows. It is empty between iterations unless the log is full.
         self._waiting: deque[_Submission] = deque()
         # The responses waiting on submissions that the log has accepted, oldest first.
-        self._in_flight: deque[Answers] = deque()
+        self._in_flight: deque[Responses] = deque()
         self.written = 0  # submissions that are durable
 
     @property
@@ -83,14 +83,14 @@ class LogQueue:
         if must_sync:
             submission.must_sync = True
         if message.responses:
-            submission.answers.append((replica, message))
+            submission.responses.append((replica, message))
 
     def flush(self) -> bool:
         """Submit the queued writes. Return False if the log is full, and raise Unavailable if it has failed."""
         waiting = self._waiting
         while waiting:
             submission = waiting[0]
-            answers = submission.answers
+            answers = submission.responses
             try:
                 if submission.must_sync:
                     self._log.submit(submission.writes, partial(self._done, answers))
@@ -105,15 +105,15 @@ class LogQueue:
             if self._in_flight:
                 self._in_flight[-1].extend(answers)
             else:
-                self._answer(answers)
+                self._release_responses(answers)
         return True
 
-    def _done(self, answers: Answers) -> None:
+    def _done(self, answers: Responses) -> None:
         taken = self._in_flight.popleft()
         assert taken is answers, "the log must complete submissions in order"
         self.written += 1
-        self._answer(answers)
+        self._release_responses(answers)
 
-    def _answer(self, answers: Answers) -> None:
+    def _release_responses(self, answers: Responses) -> None:
         for replica, message in answers:
             self._appended(replica, message)

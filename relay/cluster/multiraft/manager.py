@@ -64,14 +64,14 @@ class MultiRaft:
     ) -> None:
         self.node = node
         self.options = options or GroupOptions()
-        self.turn = ReadyBatcher(node, stores, transport, self.options, at_turn_end, random_below, on_fatal)
-        self.level = self.turn.level = level or FeatureLevel()
-        self.replicas = self.turn.replicas
+        self.batcher = ReadyBatcher(node, stores, transport, self.options, at_turn_end, random_below, on_fatal)
+        self.level = self.batcher.level = level or FeatureLevel()
+        self.replicas = self.batcher.replicas
         self.groups: dict[int, RaftGroup] = {}
         self.snapshots: dict[int, GroupSnapshots] = {}
-        self.campaigns = FastFailover(self.turn, clock)
-        self.spread = LeaderBalancer(self.turn, self.replicas, self.groups)
-        self.inbound = FrameDispatcher(self.turn, self.replicas, self.snapshots)
+        self.campaigns = FastFailover(self.batcher, clock)
+        self.balancer = LeaderBalancer(self.batcher, self.replicas, self.groups)
+        self.inbound = FrameDispatcher(self.batcher, self.replicas, self.snapshots)
         self._clock = clock
         self._timer: IDelayedCall | None = None
 
@@ -86,7 +86,7 @@ class MultiRaft:
         """
         if number in self.groups:
             raise Conflict(f"group {number} was already added")
-        turn = self.turn
+        turn = self.batcher
         start = begin(turn.stores, number, machine)
         audit(number, turn.stores.log.group(number), start.conf_state, start.applied, file=voters)
         replica = Replica(number, turn, machine, start.storage, start.applied)
@@ -94,32 +94,32 @@ class MultiRaft:
         self.snapshots[number] = GroupSnapshots(replica, turn, start.storage, start.available)
         group = self.groups[number] = RaftGroup(replica, self.snapshots[number])
         turn.wake(replica)
-        turn.mark(replica)
+        turn.schedule(replica)
         return group
 
     def start(self) -> None:
         """Start ticking."""
         self._timer = self._clock.callLater(self.options.tick_s, self._tick)
 
-    def say(self, data: bytes) -> None:
+    def broadcast(self, data: bytes) -> None:
         """Broadcast ``data`` to all connected nodes, independently of any Raft group. Delivery is not guaranteed."""
-        self.turn.out.say(data)
+        self.batcher.outbound.broadcast(data)
 
-    def hear(self, said: Callable[[bytes], object]) -> None:
-        """Register the handler for the data that other nodes broadcast with ``say``.
+    def set_broadcast_handler(self, said: Callable[[bytes], object]) -> None:
+        """Register the handler for the data that other nodes broadcast with ``broadcast``.
 
         The handler may raise ``RemoteProtocolError``.
         """
-        self.inbound.said = said
+        self.inbound.on_broadcast = said
 
     def retire(self, done: Callable[[], object]) -> None:
         """Reject new proposals and transfer all leaderships. Call ``done`` when finished or timed out."""
-        self.turn.stopped = True
-        self.spread.retire(done)
+        self.batcher.stopped = True
+        self.balancer.retire(done)
 
     def stop(self) -> None:
         """Stop ticking, and fail all pending requests."""
-        turn = self.turn
+        turn = self.batcher
         turn.stopped = True
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
@@ -128,7 +128,7 @@ class MultiRaft:
             replica.proposals.end("the node is stopping")
             replica.reads.end(Unavailable("the node is stopping"))
             replica.changes.end("the node is stopping")
-        turn.tell()
+        turn.run_callbacks()
         # Ignore writes that complete from now on: no request is waiting, and the log is about to close.
         turn.closed = True
 
@@ -138,7 +138,7 @@ class MultiRaft:
         Ticks that were missed because the timer fired late are not made up for. Otherwise a stall of this process could
         trigger elections.
         """
-        turn = self.turn
+        turn = self.batcher
         if turn.failed is not None:
             return
         self._timer = self._clock.callLater(self.options.tick_s, self._tick)
@@ -157,10 +157,10 @@ class MultiRaft:
             if turn.ticks % self.options.election_ticks == 0 and turn.stores.log.disk_full is not None:
                 self._free_log_space()
                 if turn.blocked:
-                    self.spread.relieve()
-            for node in turn.out.live(turn.ticks, self.options.election_ticks):
-                self._lost(node)
-            self.spread.tick()
+                    self.balancer.transfer_all()
+            for node in turn.outbound.live(turn.ticks, self.options.election_ticks):
+                self._node_lost(node)
+            self.balancer.tick()
         except Exception as error:  # noqa: BLE001 - an inconsistent Raft core must stop the node
             turn.fail(error)
 
@@ -169,19 +169,19 @@ class MultiRaft:
 
         The segment can be deleted once no group needs it.
         """
-        for number in self.turn.stores.log.holding_oldest():
+        for number in self.batcher.stores.log.holding_oldest():
             if number in self.snapshots:
-                self.snapshots[number].taking.take()
+                self.snapshots[number].builder.take()
 
     # --- IRaftReceiver ----------------------------------------------------------------------------------------------
 
     def received(self, node: int, frame: bytes) -> None:
         """Handle a frame from ``node``. Raises RemoteProtocolError if it is invalid."""
-        turn = self.turn
+        turn = self.batcher
         if turn.closed:
             return
-        outbound = turn.out.nodes.get(node) or turn.out.known(node)
-        outbound.heard = turn.ticks
+        outbound = turn.outbound.nodes.get(node) or turn.outbound.batch_for(node)
+        outbound.last_received_tick = turn.ticks
         if outbound.silent:
             outbound.silent = False
             self._wake(node)
@@ -194,29 +194,29 @@ class MultiRaft:
 
     def linked(self, node: int) -> None:
         """Mark ``node`` as reachable, and wake its groups."""
-        outbound = self.turn.out.known(node)
+        outbound = self.batcher.outbound.batch_for(node)
         outbound.linked = True
         outbound.silent = False
-        outbound.heard = self.turn.ticks
+        outbound.last_received_tick = self.batcher.ticks
         self._wake(node)
 
     def unlinked(self, node: int) -> None:
         """Handle the loss of the connection to ``node``. The proposals and snapshot transfers that used it fail."""
-        turn = self.turn
-        turn.out.known(node).linked = False
+        turn = self.batcher
+        turn.outbound.batch_for(node).linked = False
         for number, replica in self.replicas.items():
-            replica.proposals.lost(node)
+            replica.proposals.link_lost(node)
             self.snapshots[number].unlinked(node)
             if node in replica.raw.raft.progress:
                 replica.raw.report_unreachable(node)
-            turn.mark(replica)
+            turn.schedule(replica)
         self._wake(node)
 
     def unreachable(self, node: int) -> None:
         """Start failover, because ``node`` no longer accepts connections."""
-        self._lost(node)
+        self._node_lost(node)
 
-    def _lost(self, node: int) -> None:
+    def _node_lost(self, node: int) -> None:
         """Start elections in the groups led by a dead or silent node."""
         self._wake(node)
         self.campaigns.leader_lost(node, self.replicas.values())

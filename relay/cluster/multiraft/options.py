@@ -44,7 +44,7 @@ class GroupOptions:
     campaign_ms_max: int = 60
     campaigns: int = 4  # fast failover attempts before the normal timeout applies
     catch_up_entries_max: int = 1024  # the greatest lag at which a learner may be promoted
-    spread_ticks: int = 40  # the interval between leader balancing checks
+    balance_ticks: int = 40  # the interval between leader balancing checks
 
     def __attrs_post_init__(self) -> None:
         """Raise ValueError if the options are inconsistent."""

@@ -20,16 +20,16 @@ from relay.cluster.links.frames import (
     RebuildRequest,
     SnapshotChunk,
     SnapshotChunkResponse,
-    encode_beats,
-    encode_beats_back,
+    encode_broadcast,
     encode_chunk,
-    encode_chunk_back,
+    encode_chunk_response,
     encode_clock,
-    encode_placed,
+    encode_heartbeat_responses,
+    encode_heartbeats,
     encode_propose,
+    encode_propose_response,
     encode_raft,
     encode_rebuild,
-    encode_said,
     raft_part,
 )
 from relay.cluster.raft.codec import encode_message
@@ -41,20 +41,21 @@ class PeerBatch:
     """The unsent messages and the liveness state for one peer node."""
 
     __slots__ = (
-        "_appenders", "_appends", "_appends_bytes", "_backs", "_beats", "_urgent", "heard", "linked", "said", "silent",
+        "_appenders", "_appends", "_appends_bytes", "_heartbeat_responses", "_heartbeats", "_urgent",
+        "last_received_tick", "linked", "sent_this_tick", "silent",
     )  # fmt: skip
 
     def __init__(self) -> None:
-        self._beats: list[Heartbeat] = []
-        self._backs: list[HeartbeatResponse] = []
+        self._heartbeats: list[Heartbeat] = []
+        self._heartbeat_responses: list[HeartbeatResponse] = []
         self._urgent: list[bytes] = []
         self._appends: list[bytes] = []
         self._appends_bytes = 0
         self._appenders: dict[int, None] = {}  # groups with appends in this batch
         # PeerBatches and MultiRaft maintain the following attributes.
         self.linked = False  # whether the link is up
-        self.heard = 0  # the tick at which the last frame was received
-        self.said = False  # whether a frame was sent in this tick
+        self.last_received_tick = 0  # the tick at which the last frame was received
+        self.sent_this_tick = False  # whether a frame was sent in this tick
         self.silent = False  # whether nothing has arrived for an election timeout
 
     def add(self, group: int, message: Message) -> None:
@@ -66,15 +67,15 @@ class PeerBatch:
             self._appends_bytes += len(part)
             self._appenders[group] = None
         elif kind == MSG_HEARTBEAT:
-            self._beats.append(Heartbeat(group, message.term, message.commit, message.context, False))
+            self._heartbeats.append(Heartbeat(group, message.term, message.commit, message.context, False))
         elif kind == MSG_HEARTBEAT_RESP:
-            self._backs.append(HeartbeatResponse(group, message.term, message.context))
+            self._heartbeat_responses.append(HeartbeatResponse(group, message.term, message.context))
         else:
             self._urgent.append(raft_part(group, encode_message(message)))
 
-    def add_beat(self, beat: Heartbeat) -> None:
+    def add_heartbeat(self, beat: Heartbeat) -> None:
         """Add the last heartbeat of an idle group that is about to stop sending heartbeats."""
-        self._beats.append(beat)
+        self._heartbeats.append(beat)
 
     def flush(self, transport: IRaftTransport, node: int, frame_bytes_max: int) -> list[int]:
         """Send the batch, and return the numbers of the groups whose appends could not be sent."""
@@ -83,22 +84,22 @@ class PeerBatch:
         if self._urgent:
             send(node, URGENT, encode_raft(self._urgent))
             self._urgent = []
-        if self._beats:
-            send(node, URGENT, encode_beats(self._beats))
-            self._beats = []
-        if self._backs:
-            send(node, URGENT, encode_beats_back(self._backs))
-            self._backs = []
+        if self._heartbeats:
+            send(node, URGENT, encode_heartbeats(self._heartbeats))
+            self._heartbeats = []
+        if self._heartbeat_responses:
+            send(node, URGENT, encode_heartbeat_responses(self._heartbeat_responses))
+            self._heartbeat_responses = []
         if self._appends:
             lost = self._flush_appends(transport, node, frame_bytes_max)
-        self.said = True
+        self.sent_this_tick = True
         return lost
 
     def live(self, transport: IRaftTransport, node: int) -> None:
         """Send a keepalive, unless a frame was sent since the previous call."""
-        if not self.said:
+        if not self.sent_this_tick:
             transport.send(node, URGENT, NOTHING)
-        self.said = False
+        self.sent_this_tick = False
 
     def _flush_appends(self, transport: IRaftTransport, node: int, frame_bytes_max: int) -> list[int]:
         parts, groups = self._appends, self._appenders
@@ -120,15 +121,15 @@ class PeerBatch:
 class PeerBatches:
     """The outgoing batches for all known nodes, flushed at the end of each reactor iteration."""
 
-    __slots__ = ("_frame_bytes_max", "_touched", "_transport", "nodes")
+    __slots__ = ("_dirty", "_frame_bytes_max", "_transport", "nodes")
 
     def __init__(self, transport: IRaftTransport, frame_bytes_max: int) -> None:
         self.nodes: dict[int, PeerBatch] = {}
         self._transport = transport
         self._frame_bytes_max = frame_bytes_max
-        self._touched: dict[int, PeerBatch] = {}
+        self._dirty: dict[int, PeerBatch] = {}
 
-    def known(self, node: int) -> PeerBatch:
+    def batch_for(self, node: int) -> PeerBatch:
         """Return the batch for ``node``, creating it if necessary."""
         found = self.nodes.get(node)
         if found is None:
@@ -144,25 +145,25 @@ class PeerBatches:
         """Queue a message from the Raft core."""
         self._touch(message.to).add(group, message)
 
-    def send_beat(self, node: int, beat: Heartbeat) -> None:
+    def send_heartbeat(self, node: int, beat: Heartbeat) -> None:
         """Queue the last heartbeat of an idle group that is about to stop sending heartbeats."""
-        self._touch(node).add_beat(beat)
+        self._touch(node).add_heartbeat(beat)
 
     def send_propose(self, node: int, frame: Propose) -> bool:
         """Forward commands to the leader. Return False if they could not be sent."""
         return self._transport.send(node, BULK, encode_propose(frame))
 
-    def send_placed(self, node: int, frame: ProposeResponse) -> None:
+    def send_propose_response(self, node: int, frame: ProposeResponse) -> None:
         """Tell ``node`` where its forwarded commands were appended to the log, or that they were rejected."""
-        self._transport.send(node, URGENT, encode_placed(frame))
+        self._transport.send(node, URGENT, encode_propose_response(frame))
 
     def send_chunk(self, node: int, frame: SnapshotChunk) -> bool:
         """Send a snapshot chunk. Return False if it could not be sent."""
         return self._transport.send(node, SNAPSHOT, encode_chunk(frame))
 
-    def send_chunk_back(self, node: int, frame: SnapshotChunkResponse) -> None:
+    def send_chunk_response(self, node: int, frame: SnapshotChunkResponse) -> None:
         """Send the response to a snapshot chunk."""
-        self._transport.send(node, URGENT, encode_chunk_back(frame))
+        self._transport.send(node, URGENT, encode_chunk_response(frame))
 
     def send_rebuild(self, node: int, frame: RebuildRequest) -> None:
         """Request a snapshot for a damaged replica."""
@@ -172,9 +173,9 @@ class PeerBatches:
         """Broadcast the reading of this node's system clock."""
         self._broadcast(encode_clock(now_ms))
 
-    def say(self, data: bytes) -> None:
+    def broadcast(self, data: bytes) -> None:
         """Broadcast ``data`` to all connected nodes, independently of any Raft group."""
-        self._broadcast(encode_said(data))
+        self._broadcast(encode_broadcast(data))
 
     def _broadcast(self, frame: bytes) -> None:
         for node, outbound in self.nodes.items():
@@ -186,9 +187,9 @@ class PeerBatches:
 
         Return a ``(node, group)`` pair for each group whose appends to a node could not be sent.
         """
-        if not self._touched:
+        if not self._dirty:
             return []
-        touched, self._touched = self._touched, {}
+        touched, self._dirty = self._dirty, {}
         lost = []
         for node, outbound in touched.items():
             lost += [(node, group) for group in outbound.flush(self._transport, node, self._frame_bytes_max)]
@@ -204,13 +205,13 @@ class PeerBatches:
         for node, outbound in self.nodes.items():
             if outbound.linked:
                 outbound.live(self._transport, node)
-                if not outbound.silent and ticks - outbound.heard > silent_ticks:
+                if not outbound.silent and ticks - outbound.last_received_tick > silent_ticks:
                     outbound.silent = True
                     silent.append(node)
         return silent
 
     def _touch(self, node: int) -> PeerBatch:
-        found = self._touched.get(node)
+        found = self._dirty.get(node)
         if found is None:
-            found = self._touched[node] = self.known(node)
+            found = self._dirty[node] = self.batch_for(node)
         return found

@@ -75,19 +75,19 @@ class ReplicaHost(Protocol):
     ticks: int
     options: GroupOptions
     stores: RaftStores
-    out: PeerBatches
+    outbound: PeerBatches
     counters: Counters
     outcomes: list[Outcome]
     stopped: bool  # new proposals and reads are rejected
     blocked: bool  # the log is full, so no proposals are appended
 
-    def mark(self, replica: Replica) -> None:
+    def schedule(self, replica: Replica) -> None:
         """Schedule ``replica.work`` for the end of this reactor iteration."""
 
     def wake(self, replica: Replica) -> None:
         """Start ticking ``replica``."""
 
-    def rest(self, replica: Replica) -> None:
+    def stop_ticking(self, replica: Replica) -> None:
         """Stop ticking ``replica``."""
 
     def write(self, replica: Replica, write: Any, message: Message, *, must_sync: bool) -> None:
@@ -107,7 +107,7 @@ class Replica:
     so that the resulting messages and writes are processed.
 
     Attributes:
-        filed: The state machine, if it is stored in a file.
+        file_machine: The state machine, if it is stored in a file.
         forked: Whether an entry that is committed here differs from the leader's entry at the same index. This can
             happen only if a majority has lost the entry, for example because a node was started from an old copy of its
             data directory.
@@ -115,9 +115,27 @@ class Replica:
     """
 
     __slots__ = (
-        "_forwarders", "_idle", "_leader", "_paced", "_restored", "_term", "_voted", "applier", "changes", "copying_to",
-        "filed", "forked", "host", "machine", "number", "on_log_grown", "on_snapshot_needed", "proposals", "quiet",
-        "raw", "reads",
+        "_forwarders",
+        "_idle",
+        "_leader",
+        "_restored",
+        "_term",
+        "_throttle",
+        "_voted",
+        "applier",
+        "changes",
+        "copying_to",
+        "file_machine",
+        "forked",
+        "host",
+        "machine",
+        "number",
+        "on_log_grown",
+        "on_snapshot_needed",
+        "proposals",
+        "quiet",
+        "raw",
+        "reads",
     )  # fmt: skip
 
     def __init__(self, number: int, host: ReplicaHost, machine: IStateMachine, storage: Storage, applied: int) -> None:
@@ -132,13 +150,13 @@ class Replica:
         self.on_log_grown: Callable[[], object] | None = None
         self.on_snapshot_needed: Callable[[Message], object] | None = None
         self._idle = 0
-        self._paced = None
-        self.filed: IFileReplicaMachine | None = None
+        self._throttle = None
+        self.file_machine: IFileReplicaMachine | None = None
         self.forked = False
         self.copying_to: set[int] = set()
         if IFileReplicaMachine.providedBy(machine):
-            self.filed = machine
-            self._paced = ApplyThrottle(machine, self._apply, partial(host.mark, self))
+            self.file_machine = machine
+            self._throttle = ApplyThrottle(machine, self._apply, partial(host.schedule, self))
         self._leader = NONE
         self._term = 0
         # The term and vote last submitted to the log. Only changes to these must be synced, not the commit index.
@@ -180,9 +198,9 @@ class Replica:
             self.raw.step(message)
         except PeerNotFound:
             return  # its sender has just been removed
-        self.host.mark(self)
+        self.host.schedule(self)
 
-    def receive_beat(self, node: int, beat: Heartbeat) -> None:
+    def receive_heartbeat(self, node: int, beat: Heartbeat) -> None:
         """Handle a heartbeat. Stop ticking if the leader has flagged it as the final heartbeat of an idle group."""
         raft = self.raw.raft
         if self.quiet:
@@ -193,11 +211,11 @@ class Replica:
             MSG_HEARTBEAT, self.host.node, node, beat.term, 0, 0, (), beat.commit, NONE, False, 0, beat.context
         )
         self.raw.step(message)
-        self.host.mark(self)
-        if beat.quiet and beat.term == raft.term and node == raft.lead and self._settled():
-            self._rest()
+        self.host.schedule(self)
+        if beat.quiet and beat.term == raft.term and node == raft.lead and self._is_idle():
+            self._quiesce()
 
-    def receive_beat_back(self, node: int, beat: HeartbeatResponse) -> None:
+    def receive_heartbeat_response(self, node: int, beat: HeartbeatResponse) -> None:
         """Handle a heartbeat response, unless it answers the final heartbeat of an idle group."""
         if self.quiet and beat.term <= self.raw.raft.term:
             return
@@ -213,12 +231,12 @@ class Replica:
         index = 0
         sizes = [len(each) for each in frame.data]
         fits = sizes and min(sizes) > 0 and max(sizes) <= self.host.options.proposal_bytes_max
-        if fits and self.leads() and not self.host.blocked:
+        if fits and self.can_append() and not self.host.blocked:
             self.wake()
             index = self._append(frame.data)
-            self.host.mark(self)
+            self.host.schedule(self)
         term = self.raw.raft.term
-        self.host.out.send_placed(
+        self.host.outbound.send_propose_response(
             node, ProposeResponse(self.number, frame.boot, frame.number, len(frame.data), index, term)
         )
 
@@ -239,7 +257,7 @@ class Replica:
 
     def tick(self) -> None:
         """Advance the Raft core by one tick and expire old requests. This is not called while the group is quiet."""
-        if self.raw.raft.role == LEADER and self._becomes_quiet():
+        if self.raw.raft.role == LEADER and self._maybe_quiesce():
             return
         self.raw.tick()
         ticks = self.host.ticks
@@ -250,7 +268,7 @@ class Replica:
             self.reads.expire(before)
         if len(self.changes):
             self.changes.expire(ticks)
-        self.host.mark(self)
+        self.host.schedule(self)
 
     def work(self) -> None:
         """Pass queued requests to the Raft core, and process all of its output."""
@@ -258,22 +276,22 @@ class Replica:
         if self.proposals.queued:
             self._push_proposals()
         if self.reads.count:
-            self._ask_reads()
-        if self._paced is not None and self._paced.waiting:
-            self._paced.proceed()
-        send = self.host.out.send
+            self._request_read_index()
+        if self._throttle is not None and self._throttle.waiting:
+            self._throttle.proceed()
+        send = self.host.outbound.send
         number = self.number
         while raw.has_ready():
             ready = raw.ready()
             for state in ready.read_states:
-                self.reads.answered(state.request_ctx, state.index, self.host.ticks)
+                self.reads.index_received(state.request_ctx, state.index, self.host.ticks)
                 self.reads.applied(self.applier.index)
             for message in ready.messages:
                 to = message.to
                 if to == LOCAL_APPEND_THREAD:
                     self._append_to_log(message)
                 elif to == LOCAL_APPLY_THREAD:
-                    (self._apply if self._paced is None else self._paced.take)(message)
+                    (self._apply if self._throttle is None else self._throttle.submit)(message)
                 elif message.snapshot is not None:
                     assert self.on_snapshot_needed is not None
                     self.on_snapshot_needed(message)
@@ -287,13 +305,13 @@ class Replica:
         node = self.host.node
         for response in message.responses:
             if response.to != node:
-                self.host.out.send(self.number, response)
+                self.host.outbound.send(self.number, response)
                 continue
             try:
                 self.raw.step(response)
             except PeerNotFound:
                 continue  # this node was removed during the write, so its acknowledgement is void
-        self.host.mark(self)
+        self.host.schedule(self)
 
     def pad_log(self, index: int) -> None:
         """If this node is the leader, extend the log with empty entries until it reaches ``index``.
@@ -303,12 +321,12 @@ class Replica:
         Each call appends at most ``PADDING_MAX`` entries.
         """
         missing = min(index - self.raw.raft.log.last_index, PADDING_MAX)
-        if missing > 0 and self.leads() and not self.host.blocked:
+        if missing > 0 and self.can_append() and not self.host.blocked:
             self.wake()
             self._append([b""] * missing)
-            self.host.mark(self)
+            self.host.schedule(self)
 
-    def leads(self) -> bool:
+    def can_append(self) -> bool:
         """Return whether this node can append proposals: it leads, and is not transferring leadership."""
         raft = self.raw.raft
         return raft.role == LEADER and raft.lead_transferee == NONE
@@ -324,12 +342,16 @@ class Replica:
         if message.type == MSG_APP:
             if message.index <= raft.log.committed and message.term >= raft.term and self._conflicts(message):
                 self.forked = True
-                if self.filed is not None:
-                    self.filed.diverged(f"its log differs from that of node {message.from_}, which leads the group")
+                if self.file_machine is not None:
+                    self.file_machine.diverged(
+                        f"its log differs from that of node {message.from_}, which leads the group"
+                    )
             return self.forked
         if message.type == MSG_APP_RESP:  # a forked replica acknowledges its own commit index
             return not message.reject and message.index > raft.log.last_index
-        return message.type == MSG_TIMEOUT_NOW and self.filed is not None and bool(self.filed.needed_index)
+        return (
+            message.type == MSG_TIMEOUT_NOW and self.file_machine is not None and bool(self.file_machine.needed_index)
+        )
 
     def _conflicts(self, message: Message) -> bool:
         """Return whether an append contradicts an entry that is committed here."""
@@ -356,29 +378,29 @@ class Replica:
         while proposals.queued:
             if host.blocked and raft.role == LEADER:
                 return
-            if self.leads():
-                data, dones = proposals.take(host.options.message_bytes_max)
+            if self.can_append():
+                data, dones = proposals.pop_batch(host.options.message_bytes_max)
                 index = self._append(data)
                 if index:
-                    proposals.placed(index, raft.term, dones, host.ticks)
+                    proposals.appended(index, raft.term, dones, host.ticks)
                 else:
                     proposals.fail(
                         dones,
                         Unavailable("too many commands are uncommitted, or this node was removed from the cluster"),
                     )
             elif raft.lead not in (NONE, host.node) and raft.role == FOLLOWER:
-                data, dones = proposals.take(host.options.message_bytes_max)
+                data, dones = proposals.pop_batch(host.options.message_bytes_max)
                 number = proposals.forwarded(raft.lead, dones, host.ticks)
-                if not host.out.send_propose(raft.lead, Propose(self.number, host.boot, number, data)):
-                    proposals.answered(number, 0, 0, 0, 0)
+                if not host.outbound.send_propose(raft.lead, Propose(self.number, host.boot, number, data)):
+                    proposals.leader_responded(number, 0, 0, 0, 0)
             else:
                 return
 
-    def _ask_reads(self) -> None:
+    def _request_read_index(self) -> None:
         raft = self.raw.raft
         if raft.lead == NONE:
             return
-        context = self.reads.ask(self.host.ticks, self.host.options.election_ticks)
+        context = self.reads.start_request(self.host.ticks, self.host.options.election_ticks)
         if context is not None:
             self.raw.read_index(context)
 
@@ -388,8 +410,8 @@ class Replica:
         snapshot = m.snapshot
         if snapshot is not None:
             assert self._restored is not None and self._restored[0] == snapshot, "the core restored an unknown snapshot"
-            if self._paced is not None:
-                self._paced.finish()
+            if self._throttle is not None:
+                self._throttle.finish()
             self.applier.restore(*self._restored)
             self.forked = False
         write = None  # there may be only responses, which wait for earlier writes
@@ -420,15 +442,15 @@ class Replica:
         if raft.role == CANDIDATE:
             self.host.counters.elections += 1
         if raft.lead != before:
-            self.reads.again()
+            self.reads.requeue()
             if raft.lead != NONE:
                 self.host.counters.leader_changes += 1
-                self.changes.led_by(raft.lead)
-                self.proposals.led_by(raft.lead)
+                self.changes.leader_changed(raft.lead)
+                self.proposals.leader_changed(raft.lead)
         self.machine.leader_changed(raft.lead, raft.term, raft.role == LEADER)
-        self.host.mark(self)
+        self.host.schedule(self)
 
-    def _settled(self) -> bool:
+    def _is_idle(self) -> bool:
         """Return whether the whole log is committed and applied, and no request is pending."""
         log = self.raw.raft.log
         return (
@@ -437,12 +459,12 @@ class Replica:
             and not (self.proposals.count or self.reads.count or len(self.changes))
         )
 
-    def _becomes_quiet(self) -> bool:
+    def _maybe_quiesce(self) -> bool:
         """Stop sending heartbeats if this leader's group has been idle for long enough.
 
         Return whether they were stopped.
         """
-        if not self._settled():
+        if not self._is_idle():
             self._idle = 0
             return False
         self._idle += 1
@@ -452,21 +474,21 @@ class Replica:
         last = raft.log.last_index
         if raft.lead_transferee != NONE or raft.configuration.outgoing:
             return False
-        reached = [(node, pr) for node, pr in raft.peers if host.out.linked_to(node)]
+        reached = [(node, pr) for node, pr in raft.peers if host.outbound.linked_to(node)]
         if any(pr.match != last or pr.state != REPLICATE for _, pr in reached):
             return False
         voters = raft.configuration.incoming
         if sum(node in voters for node, _ in reached) + 1 <= len(voters) // 2:
             return False  # keep ticking, so that check-quorum detects the lost quorum
         for node, _ in reached:
-            host.out.send_beat(node, Heartbeat(self.number, raft.term, last, b"", True))
-        self._rest()
-        host.mark(self)
+            host.outbound.send_heartbeat(node, Heartbeat(self.number, raft.term, last, b"", True))
+        self._quiesce()
+        host.schedule(self)
         return True
 
-    def _rest(self) -> None:
+    def _quiesce(self) -> None:
         self.quiet = True
         self._idle = 0
         # Restart the election timeout, so that a follower does not campaign as soon as it wakes.
         self.raw.raft.election_elapsed = 0
-        self.host.rest(self)
+        self.host.stop_ticking(self)

@@ -48,12 +48,12 @@ A node numbers its forwarded proposals afresh after each restart, so duplicates 
 class ProposalBlock:
     """Consecutive proposals in the log, starting at index ``first``, all in ``term``."""
 
-    __slots__ = ("dones", "first", "term", "tick")
+    __slots__ = ("callbacks", "first", "term", "tick")
 
     def __init__(self, first: int, term: int, dones: Sequence[Done], tick: int) -> None:
         self.first = first
         self.term = term
-        self.dones = dones
+        self.callbacks = dones
         self.tick = tick
 
 
@@ -70,8 +70,17 @@ class Proposals:
     """
 
     __slots__ = (
-        "_forwarded", "_number", "_outcomes", "_placed", "_queued_tick", "count", "done", "not_done", "queued",
-        "queued_dones", "unknown",
+        "_appended",
+        "_forwarded",
+        "_number",
+        "_outcomes",
+        "_queued_tick",
+        "count",
+        "done",
+        "not_done",
+        "queued",
+        "queued_callbacks",
+        "unknown",
     )  # fmt: skip
 
     def __init__(self, outcomes: list[Outcome]) -> None:
@@ -81,10 +90,10 @@ class Proposals:
         self.not_done = 0
         self.unknown = 0
         self.queued: list[bytes] = []
-        self.queued_dones: list[Done] = []
+        self.queued_callbacks: list[Done] = []
         self._queued_tick = 0
         # Sorted by ``first``. Blocks of different terms may overlap until one of them is applied.
-        self._placed: deque[ProposalBlock] = deque()
+        self._appended: deque[ProposalBlock] = deque()
         # The target node, callbacks and tick of each forwarded batch, by the number of its first proposal.
         self._forwarded: dict[int, tuple[int, Sequence[Done], int]] = {}
         self._number = 0
@@ -94,29 +103,29 @@ class Proposals:
         if not self.queued:
             self._queued_tick = tick
         self.queued.append(data)
-        self.queued_dones.append(done)
+        self.queued_callbacks.append(done)
         self.count += 1
 
-    def take(self, bytes_max: int) -> tuple[list[bytes], list[Done]]:
+    def pop_batch(self, bytes_max: int) -> tuple[list[bytes], list[Done]]:
         """Remove and return as many of the oldest queued proposals as fit in ``bytes_max``, but at least one."""
-        queued, dones = self.queued, self.queued_dones
+        queued, dones = self.queued, self.queued_callbacks
         size = 0
         for at, data in enumerate(queued):
             size += len(data)
             if size > bytes_max and at:
-                self.queued, self.queued_dones = queued[at:], dones[at:]
+                self.queued, self.queued_callbacks = queued[at:], dones[at:]
                 return queued[:at], dones[:at]
-        self.queued, self.queued_dones = [], []
+        self.queued, self.queued_callbacks = [], []
         return queued, dones
 
-    def placed(self, first: int, term: int, dones: Sequence[Done], tick: int) -> None:
+    def appended(self, first: int, term: int, dones: Sequence[Done], tick: int) -> None:
         """Record the position of proposals in the leader's log."""
         block = ProposalBlock(first, term, dones, tick)
-        blocks = self._placed
+        blocks = self._appended
         if not blocks or blocks[-1].first <= first:
             blocks.append(block)
             return
-        self._placed = deque(sorted((*blocks, block), key=lambda each: each.first))
+        self._appended = deque(sorted((*blocks, block), key=lambda each: each.first))
 
     def forwarded(self, node: int, dones: Sequence[Done], tick: int) -> int:
         """Record that proposals are being forwarded to ``node``. Return the sequence number of the first."""
@@ -125,7 +134,7 @@ class Proposals:
         self._forwarded[number] = (node, dones, tick)
         return number
 
-    def answered(self, number: int, index: int, term: int, applied: int, tick: int) -> None:
+    def leader_responded(self, number: int, index: int, term: int, applied: int, tick: int) -> None:
         """Handle the leader's response to forwarded proposals. An ``index`` of 0 means that it rejected them."""
         waiting = self._forwarded.pop(number, None)
         if waiting is None:
@@ -136,7 +145,7 @@ class Proposals:
         elif index <= applied:
             self.fail(dones, Unavailable("applied before its log index was known", outcome="unknown"))
         else:
-            self.placed(index, term, dones, tick)
+            self.appended(index, term, dones, tick)
 
     def fail(self, dones: Sequence[Done], error: RelayError) -> None:
         """Fail the given proposals with ``error``."""
@@ -152,7 +161,7 @@ class Proposals:
 
         ``results`` has one item per entry.
         """
-        blocks = self._placed
+        blocks = self._appended
         if not blocks:
             return
         first, last = entries[0].index, entries[-1].index
@@ -160,17 +169,17 @@ class Proposals:
         while blocks and blocks[0].first <= last:
             block = blocks.popleft()
             at = block.first - first
-            count = min(len(block.dones), len(entries) - at)
-            rest = block.dones[count:]
+            count = min(len(block.callbacks), len(entries) - at)
+            rest = block.callbacks[count:]
             if rest:
                 kept.append(ProposalBlock(last + 1, block.term, rest, block.tick))
             term = block.term
             if entries[at].term == term and entries[at + count - 1].term == term:  # fast path: all match
-                self._outcomes.extend(zip(block.dones[:count], results[at : at + count], repeat(None)))
+                self._outcomes.extend(zip(block.callbacks[:count], results[at : at + count], repeat(None)))
                 self.count -= count
                 self.done += count
                 continue
-            for done, entry, result in zip(block.dones, entries[at : at + count], results[at:], strict=False):
+            for done, entry, result in zip(block.callbacks, entries[at : at + count], results[at:], strict=False):
                 if entry.term == term:
                     self._outcomes.append((done, result, None))
                     self.count -= 1
@@ -179,27 +188,27 @@ class Proposals:
                     self.fail((done,), Unavailable(OVERWRITTEN))
         blocks.extendleft(reversed(kept))
         while blocks and blocks[0].term < entries[-1].term:  # an idle group would never reach their indexes
-            self.fail(blocks.popleft().dones, Unavailable(OVERWRITTEN))
+            self.fail(blocks.popleft().callbacks, Unavailable(OVERWRITTEN))
 
     def skipped(self, index: int) -> None:
         """Handle a snapshot that has replaced the log up to ``index``.
 
         The proposals in that part of the log fail with an unknown outcome.
         """
-        while self._placed and self._placed[0].first <= index:
-            block = self._placed.popleft()
-            count = min(len(block.dones), index - block.first + 1)
-            self.fail(block.dones[:count], Unavailable("replaced by a snapshot", outcome="unknown"))
-            if count < len(block.dones):
-                self._placed.appendleft(ProposalBlock(index + 1, block.term, block.dones[count:], block.tick))
+        while self._appended and self._appended[0].first <= index:
+            block = self._appended.popleft()
+            count = min(len(block.callbacks), index - block.first + 1)
+            self.fail(block.callbacks[:count], Unavailable("replaced by a snapshot", outcome="unknown"))
+            if count < len(block.callbacks):
+                self._appended.appendleft(ProposalBlock(index + 1, block.term, block.callbacks[count:], block.tick))
 
-    def lost(self, node: int) -> None:
+    def link_lost(self, node: int) -> None:
         """Handle the loss of the link to ``node``: proposals forwarded on it fail with an unknown outcome."""
         for number in [each for each, (to, _, _) in self._forwarded.items() if to == node]:
             dones = self._forwarded.pop(number)[1]
             self.fail(dones, Unavailable("the connection to the leader was lost", outcome="unknown"))
 
-    def led_by(self, leader: int) -> None:
+    def leader_changed(self, leader: int) -> None:
         """Fail the proposals that were forwarded to an earlier leader.
 
         Their outcome is unknown, because that leader may have appended them without responding.
@@ -211,29 +220,37 @@ class Proposals:
     def expire(self, before: int) -> None:
         """Time out the proposals that have been waiting since before the tick ``before``."""
         if self.queued and self._queued_tick < before:
-            dones, self.queued, self.queued_dones = self.queued_dones, [], []
+            dones, self.queued, self.queued_callbacks = self.queued_callbacks, [], []
             self.fail(dones, DeadlineExceeded("no leader was found in time", outcome="not_done"))
         for number in [each for each, (_, _, tick) in self._forwarded.items() if tick < before]:
             self.fail(self._forwarded.pop(number)[1], DeadlineExceeded("the leader did not answer"))
-        while self._placed and self._placed[0].tick < before:
-            self.fail(self._placed.popleft().dones, DeadlineExceeded("no majority confirmed it in time"))
+        while self._appended and self._appended[0].tick < before:
+            self.fail(self._appended.popleft().callbacks, DeadlineExceeded("no majority confirmed it in time"))
 
     def end(self, reason: str) -> None:
         """Fail all proposals, because the group is stopping on this node."""
-        dones, self.queued, self.queued_dones = self.queued_dones, [], []
+        dones, self.queued, self.queued_callbacks = self.queued_callbacks, [], []
         self.fail(dones, Unavailable(reason))
         for _, forwarded, _ in self._forwarded.values():
             self.fail(forwarded, Unavailable(reason, outcome="unknown"))
         self._forwarded.clear()
-        while self._placed:
-            self.fail(self._placed.popleft().dones, Unavailable(reason, outcome="unknown"))
+        while self._appended:
+            self.fail(self._appended.popleft().callbacks, Unavailable(reason, outcome="unknown"))
 
 
 class PendingReads:
     """The pending linearizable reads of one Raft group on this node."""
 
     __slots__ = (
-        "_asked", "_asked_tick", "_boot", "_count", "_outcomes", "_ready", "_since", "_waiting", "_waiting_tick",
+        "_boot",
+        "_count",
+        "_in_flight",
+        "_outcomes",
+        "_ready",
+        "_requested_tick",
+        "_since",
+        "_waiting",
+        "_waiting_tick",
         "count", )  # fmt: skip
 
     def __init__(self, outcomes: list[Outcome], boot: int) -> None:
@@ -243,9 +260,9 @@ class PendingReads:
         self._count = 0  # ReadIndex requests made
         self._waiting: list[Done] = []  # waiting for the next request
         self._waiting_tick = 0
-        self._asked: list[Done] = []  # waiting for the response to the latest request
+        self._in_flight: list[Done] = []  # waiting for the response to the latest request
         self._since = 0  # when the oldest of those arrived
-        self._asked_tick = 0
+        self._requested_tick = 0
         self._ready: deque[tuple[int, list[Done], int]] = deque()  # waiting for an index to be applied; sorted
 
     def add(self, done: Done, tick: int) -> None:
@@ -255,37 +272,37 @@ class PendingReads:
         self._waiting.append(done)
         self.count += 1
 
-    def ask(self, tick: int, again_ticks: int) -> bytes | None:
+    def start_request(self, tick: int, again_ticks: int) -> bytes | None:
         """Start a ReadIndex request for the waiting reads, and return the bytes that identify it (its "context").
 
         Return None if no read is waiting, or if a request is already in flight. A request that has no response after
         ``again_ticks`` is repeated. The repeat also covers the reads that have arrived in the meantime.
         """
-        if self._asked:
-            if tick - self._asked_tick < again_ticks:
+        if self._in_flight:
+            if tick - self._requested_tick < again_ticks:
                 return None
         elif self._waiting:
             self._since = self._waiting_tick
         else:
             return None
-        self._asked += self._waiting
+        self._in_flight += self._waiting
         self._waiting = []
-        self._asked_tick = tick
+        self._requested_tick = tick
         self._count += 1
         return self._context()
 
-    def again(self) -> None:
+    def requeue(self) -> None:
         """Requeue the reads in flight, because the leader has changed."""
-        if self._asked:
-            self._waiting = self._asked + self._waiting
+        if self._in_flight:
+            self._waiting = self._in_flight + self._waiting
             self._waiting_tick = self._since
-            self._asked = []
+            self._in_flight = []
 
-    def answered(self, context: bytes, index: int, tick: int) -> None:
+    def index_received(self, context: bytes, index: int, tick: int) -> None:
         """Record the read index for the latest request. Responses to earlier requests are ignored."""
-        if context == self._context() and self._asked:
-            self._ready.append((index, self._asked, tick))
-            self._asked = []
+        if context == self._context() and self._in_flight:
+            self._ready.append((index, self._in_flight, tick))
+            self._in_flight = []
 
     def applied(self, index: int) -> None:
         """Complete the reads that were waiting for an index up to ``index``."""
@@ -296,8 +313,8 @@ class PendingReads:
     def expire(self, before: int) -> None:
         """Time out the reads that have been waiting since before the tick ``before``."""
         error = DeadlineExceeded("no leader confirmed the read", outcome="not_done")
-        if self._asked and self._since < before:
-            dones, self._asked = self._asked, []
+        if self._in_flight and self._since < before:
+            dones, self._in_flight = self._in_flight, []
             self._end(dones, error)
         if self._waiting and self._waiting_tick < before:
             dones, self._waiting = self._waiting, []
@@ -307,8 +324,8 @@ class PendingReads:
 
     def end(self, error: RelayError) -> None:
         """Fail all reads with ``error``."""
-        self._end([*self._asked, *self._waiting, *(done for _, dones, _ in self._ready for done in dones)], error)
-        self._asked, self._waiting = [], []
+        self._end([*self._in_flight, *self._waiting, *(done for _, dones, _ in self._ready for done in dones)], error)
+        self._in_flight, self._waiting = [], []
         self._ready.clear()
 
     def _end(self, dones: Sequence[Done], error: RelayError | None) -> None:
@@ -359,7 +376,7 @@ class PendingConfChanges:
         for _, _, done in changes:
             self._outcomes.append((done, None, Unavailable("replaced by a snapshot", outcome="unknown")))
 
-    def led_by(self, leader: int) -> None:
+    def leader_changed(self, leader: int) -> None:
         """Complete the transfers whose target is the new ``leader``."""
         for transfer in [each for each in self._transfers if each[1] == leader]:
             self._transfers.remove(transfer)

@@ -179,10 +179,10 @@ def audit(number: int, log: GroupStorage, conf_state: ConfState, applied: int, *
         low += len(entries)
     if not agreed:
         raise ConfigError(
-            f"cluster.peers: the file names the voters {_listed(wanted)}, the log of group {number} has "
-            f"{_listed(voters)}; the log decides: correct the file"
+            f"cluster.peers: the file names the voters {_join(wanted)}, the log of group {number} has "
+            f"{_join(voters)}; the log decides: correct the file"
         )
 
 
-def _listed(nodes: Iterable[int]) -> str:
+def _join(nodes: Iterable[int]) -> str:
     return ", ".join(map(str, sorted(nodes))) or "none"

@@ -15,7 +15,7 @@ from typing import Final
 
 from relay.cluster.raft.errors import RaftInvariantError
 from relay.cluster.raft.log import scan
-from relay.cluster.raft.logger import DEBUG, INFO, WARNING, fail, say
+from relay.cluster.raft.logger import DEBUG, INFO, WARNING, emit, fail
 from relay.cluster.raft.quorum import VOTE_LOST, VOTE_WON, joint_vote_result
 from relay.cluster.raft.read_only import ReadOnly
 from relay.cluster.raft.replication import append_entries, broadcast_append
@@ -69,7 +69,7 @@ def become_follower(r: RaftState, term: int, lead: int) -> None:
     reset(r, term)
     r.lead = lead
     r.role = FOLLOWER
-    say(r.logger, INFO, "%x became follower at term %d", r.id, r.term)
+    emit(r.logger, INFO, "%x became follower at term %d", r.id, r.term)
 
 
 def become_candidate(r: RaftState) -> None:
@@ -79,7 +79,7 @@ def become_candidate(r: RaftState) -> None:
     reset(r, r.term + 1)
     r.vote = r.id
     r.role = CANDIDATE
-    say(r.logger, INFO, "%x became candidate at term %d", r.id, r.term)
+    emit(r.logger, INFO, "%x became candidate at term %d", r.id, r.term)
 
 
 def become_pre_candidate(r: RaftState) -> None:
@@ -89,7 +89,7 @@ def become_pre_candidate(r: RaftState) -> None:
     r.votes = {}
     r.lead = NONE
     r.role = PRE_CANDIDATE
-    say(r.logger, INFO, "%x became pre-candidate at term %d", r.id, r.term)
+    emit(r.logger, INFO, "%x became pre-candidate at term %d", r.id, r.term)
 
 
 def become_leader(r: RaftState) -> None:
@@ -109,7 +109,7 @@ def become_leader(r: RaftState) -> None:
     r.pending_conf_index = r.log.last_index
     if not append_entries(r, (Entry(ENTRY_NORMAL),)):
         raise fail(r.logger, "empty entry was dropped")
-    say(r.logger, INFO, "%x became leader at term %d", r.id, r.term)
+    emit(r.logger, INFO, "%x became leader at term %d", r.id, r.term)
 
 
 def tick_election(r: RaftState) -> None:
@@ -133,14 +133,14 @@ def hup(r: RaftState, campaign_type: str) -> None:
     membership change. Otherwise it would count votes using an outdated set of voters.
     """
     if r.role == LEADER:
-        say(r.logger, DEBUG, "%x ignoring MsgHup because already leader", r.id)
+        emit(r.logger, DEBUG, "%x ignoring MsgHup because already leader", r.id)
         return
     if not r.promotable():
-        say(r.logger, WARNING, "%x is unpromotable and can not campaign", r.id)
+        emit(r.logger, WARNING, "%x is unpromotable and can not campaign", r.id)
         return
     log = r.log
     if scan(log, log.applied + 1, log.committed + 1, log.applying_size_max, _changes_membership):
-        say(
+        emit(
             r.logger,
             WARNING,
             "%x cannot campaign at term %d since there are still pending configuration changes to apply",
@@ -148,7 +148,7 @@ def hup(r: RaftState, campaign_type: str) -> None:
             r.term,
         )
         return
-    say(r.logger, INFO, "%x is starting a new election at term %d", r.id, r.term)
+    emit(r.logger, INFO, "%x is starting a new election at term %d", r.id, r.term)
     campaign(r, campaign_type)
 
 
@@ -169,7 +169,7 @@ def campaign(r: RaftState, campaign_type: str) -> None:
         if node == r.id:
             r.messages_after_append.append(Message(response, r.id, r.id, term))
             continue
-        say(
+        emit(
             r.logger,
             INFO,
             "%x [logterm: %d, index: %d] sent %s request to %x at term %d",
@@ -200,7 +200,7 @@ def handle_vote_request(r: RaftState, m: Message) -> None:
     )
     granted = may_vote and r.log.is_up_to_date(m.log_term, m.index)
     if r.logger.level <= INFO:
-        say(
+        emit(
             r.logger,
             INFO,
             "%x [logterm: %d, index: %d, vote: %x] "
@@ -229,7 +229,7 @@ def handle_vote_request(r: RaftState, m: Message) -> None:
 
 def handle_vote_response(r: RaftState, m: Message) -> None:
     """Count a vote in the current campaign, and change role if the campaign is now won or lost (paper 5.2)."""
-    say(
+    emit(
         r.logger,
         INFO,
         "%x received %s" + (" rejection" if m.reject else "") + " from %x at term %d",
@@ -241,7 +241,7 @@ def handle_vote_response(r: RaftState, m: Message) -> None:
     r.votes.setdefault(m.from_, not m.reject)
     if r.logger.level <= INFO:
         counted = [r.votes[node] for node, pr in r.progress.items() if not pr.is_learner and node in r.votes]
-        say(
+        emit(
             r.logger,
             INFO,
             "%x has received %d %s votes and %d vote rejections",

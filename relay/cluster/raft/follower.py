@@ -5,7 +5,7 @@ from __future__ import annotations
 from relay.cluster.raft.election import CAMPAIGN_TRANSFER, become_follower, handle_vote_response, hup
 from relay.cluster.raft.errors import ProposalDropped
 from relay.cluster.raft.log import find_conflict_by_term
-from relay.cluster.raft.logger import DEBUG, ERROR, INFO, say
+from relay.cluster.raft.logger import DEBUG, ERROR, INFO, emit
 from relay.cluster.raft.membership import restore_snapshot
 from relay.cluster.raft.state import RaftState
 from relay.cluster.raft.types import (
@@ -47,7 +47,7 @@ def handle_append(r: RaftState, m: Message) -> None:
     if last is not None:
         r.messages_after_append.append(Message(MSG_APP_RESP, m.from_, r.id, r.term, 0, last))
         return
-    say(
+    emit(
         r.logger,
         DEBUG,
         "%x [logterm: %d, index: %d] rejected MsgApp [logterm: %d, index: %d] from %x",
@@ -82,7 +82,7 @@ def handle_snapshot(r: RaftState, m: Message) -> None:
     _follow(r, m)
     snapshot = m.snapshot or Snapshot()
     restored = restore_snapshot(r, snapshot)
-    say(
+    emit(
         r.logger,
         INFO,
         "%x [commit: %d] " + ("restored" if restored else "ignored") + " snapshot [index: %d, term: %d]",
@@ -100,21 +100,21 @@ def forward_proposal(r: RaftState, m: Message) -> None:
     if r.lead == NONE:
         drop_proposal(r, m)
     if r.options.disable_proposal_forwarding:
-        say(r.logger, INFO, "%x not forwarding to leader %x at term %d; dropping proposal", r.id, r.lead, r.term)
+        emit(r.logger, INFO, "%x not forwarding to leader %x at term %d; dropping proposal", r.id, r.lead, r.term)
         raise ProposalDropped
     r.messages.append(Message(MSG_PROP, r.lead, m.from_ or r.id, entries=m.entries))
 
 
 def drop_proposal(r: RaftState, m: Message) -> None:
     """Drop MsgProp because no leader is known."""
-    say(r.logger, INFO, "%x no leader at term %d; dropping proposal", r.id, r.term)
+    emit(r.logger, INFO, "%x no leader at term %d; dropping proposal", r.id, r.term)
     raise ProposalDropped
 
 
 def forward_transfer(r: RaftState, m: Message) -> None:
     """Forward MsgTransferLeader to the leader (thesis 3.10)."""
     if r.lead == NONE:
-        say(r.logger, INFO, "%x no leader at term %d; dropping leader transfer msg", r.id, r.term)
+        emit(r.logger, INFO, "%x no leader at term %d; dropping leader transfer msg", r.id, r.term)
         return
     r.messages.append(Message(m.type, r.lead, m.from_ or r.id, r.term))
 
@@ -122,7 +122,7 @@ def forward_transfer(r: RaftState, m: Message) -> None:
 def forward_read_index(r: RaftState, m: Message) -> None:
     """Forward MsgReadIndex to the leader (thesis 6.4, "followers")."""
     if r.lead == NONE:
-        say(r.logger, INFO, "%x no leader at term %d; dropping index reading msg", r.id, r.term)
+        emit(r.logger, INFO, "%x no leader at term %d; dropping index reading msg", r.id, r.term)
         return
     r.messages.append(Message(MSG_READ_INDEX, r.lead, m.from_ or r.id, entries=m.entries))
 
@@ -130,7 +130,7 @@ def forward_read_index(r: RaftState, m: Message) -> None:
 def handle_read_index_response(r: RaftState, m: Message) -> None:
     """Handle MsgReadIndexResp by recording the index at which a forwarded read may be served."""
     if len(m.entries) != 1:
-        say(
+        emit(
             r.logger,
             ERROR,
             "%x invalid format of MsgReadIndexResp from %x, entries count: %d",
@@ -150,10 +150,10 @@ def forget_leader(r: RaftState, m: Message) -> None:
     are enabled, because they are correct only if no node votes during the lease.
     """
     if r.options.read_only == READ_ONLY_LEASE_BASED:
-        say(r.logger, ERROR, "ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
+        emit(r.logger, ERROR, "ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
         return
     if r.lead != NONE:
-        say(r.logger, INFO, "%x forgetting leader %x at term %d", r.id, r.lead, r.term)
+        emit(r.logger, INFO, "%x forgetting leader %x at term %d", r.id, r.lead, r.term)
         r.lead = NONE
 
 
@@ -162,7 +162,7 @@ def campaign_now(r: RaftState, m: Message) -> None:
 
     The node starts an election immediately, without a pre-vote.
     """
-    say(
+    emit(
         r.logger,
         INFO,
         "%x [term %d] received MsgTimeoutNow from %x and starts an election to get leadership.",
@@ -175,7 +175,7 @@ def campaign_now(r: RaftState, m: Message) -> None:
 
 def ignore_campaign_now(r: RaftState, m: Message) -> None:
     """Ignore MsgTimeoutNow, because this node is already campaigning."""
-    say(
+    emit(
         r.logger,
         DEBUG,
         "%x [term %d state %s] ignored MsgTimeoutNow from %x",

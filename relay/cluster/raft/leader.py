@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from relay.cluster.raft.election import become_follower
 from relay.cluster.raft.log import find_conflict_by_term
-from relay.cluster.raft.logger import DEBUG, INFO, WARNING, say
+from relay.cluster.raft.logger import DEBUG, INFO, WARNING, emit
 from relay.cluster.raft.proposals import propose
 from relay.cluster.raft.quorum import VOTE_WON, joint_vote_result
 from relay.cluster.raft.reads import handle_heartbeat_context, release_pending
@@ -40,7 +40,7 @@ def check_quorum(r: RaftState) -> None:
     """Step down unless a quorum has been active since the last check (thesis 6.2)."""
     active = {node: pr.recent_active for node, pr in r.progress.items()}
     if joint_vote_result(r.configuration.incoming, r.configuration.outgoing, active) != VOTE_WON:
-        say(r.logger, WARNING, "%x stepped down to follower since quorum is not active", r.id)
+        emit(r.logger, WARNING, "%x stepped down to follower since quorum is not active", r.id)
         become_follower(r, r.term, NONE)
     for _node, pr in r.peers:
         pr.recent_active = False
@@ -74,7 +74,7 @@ def handle_append_response(r: RaftState, m: Message) -> None:
         pr.become_replicate()
     elif pr.match + 1 >= r.log.first_index():
         # Whichever snapshot the follower received, our log can continue from it.
-        say(
+        emit(
             r.logger,
             DEBUG,
             "%x recovered from needing snapshot, resumed sending replication messages to %x [%s]",
@@ -95,7 +95,7 @@ def handle_append_response(r: RaftState, m: Message) -> None:
         while pr.next <= r.log.last_index and maybe_send_append(r, m.from_, pr, if_empty=False):
             pass
         if m.from_ == r.lead_transferee and pr.match == r.log.last_index:
-            say(r.logger, INFO, "%x sent MsgTimeoutNow to %x after received MsgAppResp", r.id, m.from_)
+            emit(r.logger, INFO, "%x sent MsgTimeoutNow to %x after received MsgAppResp", r.id, m.from_)
             _send_timeout_now(r, m.from_)
 
 
@@ -123,7 +123,7 @@ def handle_snapshot_status(r: RaftState, m: Message) -> None:
         # Otherwise probing would start after a snapshot that the follower does not have.
         pr.pending_snapshot = 0
     pr.become_probe()
-    say(
+    emit(
         r.logger,
         DEBUG,
         "%x snapshot " + ("failed" if m.reject else "succeeded") + ", resumed sending replication messages to %x [%s]",
@@ -145,7 +145,7 @@ def handle_unreachable(r: RaftState, m: Message) -> None:
         return
     if pr.state == REPLICATE:
         pr.become_probe()
-    say(r.logger, DEBUG, "%x failed to send message to %x because it is unreachable [%s]", r.id, m.from_, pr)
+    emit(r.logger, DEBUG, "%x failed to send message to %x because it is unreachable [%s]", r.id, m.from_, pr)
 
 
 def handle_transfer(r: RaftState, m: Message) -> None:
@@ -157,12 +157,12 @@ def handle_transfer(r: RaftState, m: Message) -> None:
     if pr is None:
         return
     if pr.is_learner:
-        say(r.logger, DEBUG, "%x is learner. Ignored transferring leadership", r.id)
+        emit(r.logger, DEBUG, "%x is learner. Ignored transferring leadership", r.id)
         return
     target, previous = m.from_, r.lead_transferee
     if previous != NONE:
         if previous == target:
-            say(
+            emit(
                 r.logger,
                 INFO,
                 "%x [term %d] transfer leadership to %x is in progress, ignores request to same node %x",
@@ -173,17 +173,17 @@ def handle_transfer(r: RaftState, m: Message) -> None:
             )
             return
         r.lead_transferee = NONE
-        say(r.logger, INFO, "%x [term %d] abort previous transferring leadership to %x", r.id, r.term, previous)
+        emit(r.logger, INFO, "%x [term %d] abort previous transferring leadership to %x", r.id, r.term, previous)
     if target == r.id:
-        say(r.logger, DEBUG, "%x is already leader. Ignored transferring leadership to self", r.id)
+        emit(r.logger, DEBUG, "%x is already leader. Ignored transferring leadership to self", r.id)
         return
-    say(r.logger, INFO, "%x [term %d] starts to transfer leadership to %x", r.id, r.term, target)
+    emit(r.logger, INFO, "%x [term %d] starts to transfer leadership to %x", r.id, r.term, target)
     # The transfer must finish within one election timeout.
     r.election_elapsed = 0
     r.lead_transferee = target
     if pr.match == r.log.last_index:
         _send_timeout_now(r, target)
-        say(
+        emit(
             r.logger,
             INFO,
             "%x sends MsgTimeoutNow to %x immediately as %x already has up-to-date log",
@@ -207,7 +207,7 @@ def _handle_rejection(r: RaftState, m: Message, pr: Progress) -> None:
     along a log, so none of the follower's earlier entries has a higher term. The leader can therefore skip its own
     entries with a higher term, because they cannot match.
     """
-    say(
+    emit(
         r.logger,
         DEBUG,
         "%x received MsgAppResp(rejected, hint: (index %d, term %d)) from %x for index %d",
@@ -221,7 +221,7 @@ def _handle_rejection(r: RaftState, m: Message, pr: Progress) -> None:
     if m.log_term > 0:
         probe, _term = find_conflict_by_term(r.log, m.reject_hint, m.log_term)
     if pr.maybe_decrease_to(m.index, probe):
-        say(r.logger, DEBUG, "%x decreased progress of %x to [%s]", r.id, m.from_, pr)
+        emit(r.logger, DEBUG, "%x decreased progress of %x to [%s]", r.id, m.from_, pr)
         if pr.state == REPLICATE:
             pr.become_probe()
         send_append(r, m.from_, pr)
@@ -230,7 +230,7 @@ def _handle_rejection(r: RaftState, m: Message, pr: Progress) -> None:
 def _progress(r: RaftState, m: Message) -> Progress | None:
     pr = r.progress.get(m.from_)
     if pr is None:
-        say(r.logger, DEBUG, "%x no progress available for %x", r.id, m.from_)
+        emit(r.logger, DEBUG, "%x no progress available for %x", r.id, m.from_)
     return pr
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from relay.cluster.raft.errors import Compacted, RaftInvariantError, StorageError, Unavailable
-from relay.cluster.raft.logger import INFO, Logger, fail, say
+from relay.cluster.raft.logger import INFO, Logger, emit, fail
 from relay.cluster.raft.storage import Storage
 from relay.cluster.raft.types import NO_LIMIT, Entry, Snapshot, limit_size
 from relay.cluster.raft.unstable import Unstable
@@ -174,7 +174,7 @@ class RaftLog:
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the whole log with a snapshot from the leader (Raft paper, section 7)."""
-        say(
+        emit(
             self._logger,
             INFO,
             "log [%s] starts to restore snapshot [index: %d, term: %d]",
@@ -301,7 +301,7 @@ def _find_conflict(log: RaftLog, logger: Logger, entries: tuple[Entry, ...]) -> 
     for entry in entries:
         if not log.matches(entry.term, entry.index):
             if entry.index <= log.last_index:
-                say(
+                emit(
                     logger,
                     INFO,
                     "found conflict at index %d [existing term: %d, conflicting term: %d]",

@@ -38,7 +38,7 @@ class SilentLogger:
         """Do nothing."""
 
 
-def say(logger: Logger, level: int, form: str, *values: object) -> None:
+def emit(logger: Logger, level: int, form: str, *values: object) -> None:
     """Log ``form % values`` if ``level`` is enabled."""
     if logger.level <= level:
         logger.write(level, form % values)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from relay.cluster.raft import election, follower, leader, reads
 from relay.cluster.raft.log import RaftLog
-from relay.cluster.raft.logger import INFO, fail, say
+from relay.cluster.raft.logger import INFO, emit, fail
 from relay.cluster.raft.membership import applied_snapshot, applied_to, restore_configuration
 from relay.cluster.raft.options import Options
 from relay.cluster.raft.replication import broadcast_heartbeat, count_applied
@@ -79,7 +79,7 @@ def new_raft(options: Options) -> RaftState:
         log.commit_to(options.applied)
         log.applied_to(options.applied, 0)
     election.become_follower(r, r.term, NONE)
-    say(
+    emit(
         r.logger,
         INFO,
         "newRaft %x [peers: [%s], term: %d, commit: %d, applied: %d, lastindex: %d, lastterm: %d]",
@@ -121,7 +121,7 @@ def storage_appended(r: RaftState, term: int, log_term: int, index: int, snapsho
         if 0 < term < r.term:
             # A pending write from a later term may replace these entries. They must stay unstable until it completes,
             # or a read of the storage would see neither version. That write's response frees them.
-            say(
+            emit(
                 r.logger,
                 INFO,
                 "%x [term: %d] ignored entry appends from a %s message with lower term [term: %d]",
@@ -161,7 +161,7 @@ def _judge_term(r: RaftState, m: Message) -> bool:
         in_lease = options.check_quorum and r.lead != NONE and r.election_elapsed < options.election_tick
         if in_lease and m.context != election.TRANSFER_CONTEXT:
             # A node with an active leader does not help to depose it (thesis 4.2.3).
-            say(
+            emit(
                 r.logger,
                 INFO,
                 "%x [logterm: %d, index: %d, vote: %x] ignored %s from %x [logterm: %d, index: %d] at term %d: "
@@ -181,7 +181,7 @@ def _judge_term(r: RaftState, m: Message) -> bool:
     if kind == MSG_PRE_VOTE or (kind == MSG_PRE_VOTE_RESP and not m.reject):
         # No node has entered this term yet. A rejection, however, carries the rejecting node's real term.
         return False
-    say(
+    emit(
         r.logger,
         INFO,
         "%x [term: %d] received a %s message with higher term from %x [term: %d]",
@@ -204,7 +204,7 @@ def _refuse_past(r: RaftState, m: Message) -> None:
         r.messages_after_append.append(Message(MSG_APP_RESP, m.from_, r.id, r.term))
     elif kind == MSG_PRE_VOTE:
         # Without a response, nodes with and without pre-vote could deadlock.
-        say(
+        emit(
             r.logger,
             INFO,
             "%x [logterm: %d, index: %d, vote: %x] rejected %s from %x [logterm: %d, index: %d] at term %d",
@@ -222,7 +222,7 @@ def _refuse_past(r: RaftState, m: Message) -> None:
     elif kind == MSG_STORAGE_APPEND_RESP:
         _handle_storage_append_response(r, m)
     else:
-        say(
+        emit(
             r.logger,
             INFO,
             "%x [term: %d] ignored a %s message with lower term from %x [term: %d]",

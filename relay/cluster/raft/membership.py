@@ -12,7 +12,7 @@ from relay.cluster.raft.confchange import Configuration, Members, restore
 from relay.cluster.raft.describe import describe_conf_state
 from relay.cluster.raft.election import become_follower
 from relay.cluster.raft.errors import ProposalDropped, RaftInvariantError
-from relay.cluster.raft.logger import DEBUG, INFO, WARNING, say
+from relay.cluster.raft.logger import DEBUG, INFO, WARNING, emit
 from relay.cluster.raft.proposals import propose
 from relay.cluster.raft.replication import broadcast_append, maybe_commit, maybe_send_append
 from relay.cluster.raft.state import RaftState
@@ -64,7 +64,7 @@ def switch_to(r: RaftState, configuration: Configuration, progress: Members) -> 
     starts replicating to new members.
     """
     state = r.install(configuration, progress)
-    say(r.logger, INFO, "%x switched to configuration %s", r.id, configuration)
+    emit(r.logger, INFO, "%x switched to configuration %s", r.id, configuration)
     if r.role != LEADER:
         return state
     if r.id not in progress or r.is_learner:
@@ -101,7 +101,7 @@ def applied_to(r: RaftState, index: int, size: int) -> None:
             propose(r, (Entry(ENTRY_CONF_CHANGE_V2),))
         except ProposalDropped as error:
             # A transfer is in progress. This or the next leader retries after the next applied entry.
-            say(
+            emit(
                 r.logger,
                 DEBUG,
                 "not initiating automatic transition out of joint configuration %s: %s",
@@ -109,7 +109,7 @@ def applied_to(r: RaftState, index: int, size: int) -> None:
                 error,
             )
         else:
-            say(r.logger, INFO, "initiating automatic transition out of joint configuration %s", r.configuration)
+            emit(r.logger, INFO, "initiating automatic transition out of joint configuration %s", r.configuration)
 
 
 def applied_snapshot(r: RaftState, snapshot: Snapshot) -> None:
@@ -128,13 +128,13 @@ def restore_snapshot(r: RaftState, snapshot: Snapshot) -> bool:
         return False
     if r.role != FOLLOWER:
         # Unreachable, because a node becomes a follower before it restores. A new term is the safe fallback.
-        say(r.logger, WARNING, "%x attempted to restore snapshot as leader; should never happen", r.id)
+        emit(r.logger, WARNING, "%x attempted to restore snapshot as leader; should never happen", r.id)
         become_follower(r, r.term + 1, NONE)
         return False
     state = snapshot.conf_state
     # Nodes in learners_next are also in voters_outgoing.
     if r.id not in state.voters and r.id not in state.learners and r.id not in state.voters_outgoing:
-        say(
+        emit(
             r.logger,
             WARNING,
             "%x attempted to restore snapshot but it is not in the ConfState %s; should never happen",
@@ -144,7 +144,7 @@ def restore_snapshot(r: RaftState, snapshot: Snapshot) -> bool:
         return False
     log = r.log
     if log.matches(term, index):
-        say(
+        emit(
             r.logger,
             INFO,
             "%x [commit: %d, lastindex: %d, lastterm: %d] fast-forwarded commit to snapshot [index: %d, term: %d]",
@@ -160,7 +160,7 @@ def restore_snapshot(r: RaftState, snapshot: Snapshot) -> bool:
     log.restore(snapshot)
     r.votes = {}
     restore_configuration(r, state)
-    say(
+    emit(
         r.logger,
         INFO,
         "%x [commit: %d, lastindex: %d, lastterm: %d] restored snapshot [index: %d, term: %d]",

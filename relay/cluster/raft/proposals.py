@@ -5,7 +5,7 @@ from __future__ import annotations
 from relay.cluster.raft.codec import decode_conf_change
 from relay.cluster.raft.describe import describe_conf_change
 from relay.cluster.raft.errors import ProposalDropped, RaftInvariantError
-from relay.cluster.raft.logger import DEBUG, INFO, say
+from relay.cluster.raft.logger import DEBUG, INFO, emit
 from relay.cluster.raft.replication import append_entries, broadcast_append
 from relay.cluster.raft.state import RaftState
 from relay.cluster.raft.types import ENTRY_NORMAL, NONE, Entry, as_v2
@@ -22,7 +22,7 @@ def propose(r: RaftState, entries: tuple[Entry, ...]) -> None:
         # Removed from the configuration while leading.
         raise ProposalDropped
     if r.lead_transferee != NONE:
-        say(
+        emit(
             r.logger,
             DEBUG,
             "%x [term %d] transfer leadership to %x is in progress; dropping proposal",
@@ -49,7 +49,7 @@ def _with_changes_checked(r: RaftState, entries: tuple[Entry, ...]) -> tuple[Ent
             refusal = _refusal(r, leaves=not as_v2(change).changes)
             if refusal and not r.options.disable_conf_change_validation:
                 if r.logger.level <= INFO:
-                    say(
+                    emit(
                         r.logger,
                         INFO,
                         "%x ignoring conf change %s at config %s: %s",

@@ -6,7 +6,7 @@ These functions run only on the leader (Raft paper, sections 5.3, 5.4.2 and 7; R
 from __future__ import annotations
 
 from relay.cluster.raft.errors import RaftInvariantError, SnapshotUnavailable, StorageError
-from relay.cluster.raft.logger import DEBUG, WARNING, say
+from relay.cluster.raft.logger import DEBUG, WARNING, emit
 from relay.cluster.raft.state import RaftState
 from relay.cluster.raft.tracker import REPLICATE, SNAPSHOT, Progress
 from relay.cluster.raft.types import MSG_APP, MSG_APP_RESP, MSG_HEARTBEAT, MSG_SNAP, NONE, Entry, Message, payloads_size
@@ -27,7 +27,7 @@ def append_entries(r: RaftState, entries: tuple[Entry, ...]) -> bool:
     else:
         entries = tuple([Entry(e.type, term, position, e.data) for position, e in enumerate(entries, index + 1)])
     if not _count_uncommitted(r, entries):
-        say(
+        emit(
             r.logger,
             WARNING,
             "%x appending new entries to log would exceed uncommitted entry size limit; dropping proposal",
@@ -135,12 +135,12 @@ def _count_uncommitted(r: RaftState, entries: tuple[Entry, ...]) -> bool:
 def _maybe_send_snapshot(r: RaftState, to: int, pr: Progress) -> bool:
     """Send the latest snapshot to a node, if it was recently active (paper 7)."""
     if not pr.recent_active:
-        say(r.logger, DEBUG, "ignore sending snapshot to %x since it is not recently active", to)
+        emit(r.logger, DEBUG, "ignore sending snapshot to %x since it is not recently active", to)
         return False
     try:
         snapshot = r.log.snapshot()
     except SnapshotUnavailable:
-        say(
+        emit(
             r.logger,
             DEBUG,
             "%x failed to send snapshot to %x because snapshot is temporarily unavailable",
@@ -150,7 +150,7 @@ def _maybe_send_snapshot(r: RaftState, to: int, pr: Progress) -> bool:
         return False
     if not snapshot.index:
         raise RaftInvariantError("need non-empty snapshot")
-    say(
+    emit(
         r.logger,
         DEBUG,
         "%x [firstindex: %d, commit: %d] sent snapshot[index: %d, term: %d] to %x [%s]",
@@ -163,6 +163,6 @@ def _maybe_send_snapshot(r: RaftState, to: int, pr: Progress) -> bool:
         pr,
     )
     pr.become_snapshot(snapshot.index)
-    say(r.logger, DEBUG, "%x paused sending replication messages to %x [%s]", r.id, to, pr)
+    emit(r.logger, DEBUG, "%x paused sending replication messages to %x [%s]", r.id, to, pr)
     r.messages.append(Message(MSG_SNAP, to, r.id, r.term, snapshot=snapshot))
     return True

@@ -14,7 +14,7 @@ been written. It precedes the entries.
 
 from __future__ import annotations
 
-from relay.cluster.raft.logger import DEBUG, INFO, Logger, fail, say
+from relay.cluster.raft.logger import DEBUG, INFO, Logger, emit, fail
 from relay.cluster.raft.types import Entry, Snapshot
 
 
@@ -60,18 +60,18 @@ class Unstable:
         """
         if index < self.offset:
             if self.snapshot is not None and self.snapshot.index == index:
-                say(self._logger, INFO, "entry at index %d matched unstable snapshot; ignoring", index)
+                emit(self._logger, INFO, "entry at index %d matched unstable snapshot; ignoring", index)
             else:
-                say(self._logger, DEBUG, "entry at index %d missing from unstable log; ignoring", index)
+                emit(self._logger, DEBUG, "entry at index %d missing from unstable log; ignoring", index)
             return
         position = index - self.offset
         if position >= len(self.entries):
-            say(self._logger, DEBUG, "entry at index %d missing from unstable log; ignoring", index)
+            emit(self._logger, DEBUG, "entry at index %d missing from unstable log; ignoring", index)
             return
         ours = self.entries[position].term
         if ours != term:
             # Another leader's entries have replaced the ones that were written.
-            say(
+            emit(
                 self._logger,
                 INFO,
                 "entry at (index,term)=(%d,%d) mismatched with entry at (%d,%d) in unstable log; ignoring",
@@ -108,11 +108,11 @@ class Unstable:
         if first == self.offset + len(self.entries):
             self.entries.extend(entries)
         elif first <= self.offset:
-            say(self._logger, INFO, "replace the unstable entries from index %d", first)
+            emit(self._logger, INFO, "replace the unstable entries from index %d", first)
             self.entries = list(entries)
             self.offset = self.offset_in_progress = first
         else:
-            say(self._logger, INFO, "truncate the unstable entries before index %d", first)
+            emit(self._logger, INFO, "truncate the unstable entries before index %d", first)
             self._check_bounds(self.offset, first)
             del self.entries[first - self.offset :]
             self.entries.extend(entries)

@@ -28,7 +28,7 @@ class PeerBackpressure:
     """Pauses senders and drops events when the link to a peer node is congested."""
 
     def __init__(self, post: RecordBatcher, queue_bytes_max: int, wheel: TimerWheel) -> None:
-        self.paced = 0  # the number of times a client was paused
+        self.pause_count = 0  # the number of times a client was paused
         self._batcher = post
         self._queue_bytes_max = queue_bytes_max
         self._wheel = wheel
@@ -44,7 +44,7 @@ class PeerBackpressure:
         """
         waiting = self._batcher.waiting_bytes(neighbour)
         if waiting * 2 > self._queue_bytes_max and sender is not None and sender.peer is not None:
-            self._pace(sender.peer)
+            self._pause_sender(sender.peer)
         if not waiting or waiting + len(record) <= self._queue_bytes_max:
             return True
         if record and message.flags & LATEST and len(neighbour.latest) < LATEST_MAX:
@@ -67,11 +67,11 @@ class PeerBackpressure:
         for record in latest.values():
             self._batcher.send(neighbour, record)
 
-    def _pace(self, peer: Any) -> None:
+    def _pause_sender(self, peer: Any) -> None:
         if not self._paused:
             self._wheel.after(PACE_S, self._resume_senders)
         if peer not in self._paused:
-            self.paced += 1
+            self.pause_count += 1
             self._paused[peer] = None
             peer.pause("link")
 

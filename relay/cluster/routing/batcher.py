@@ -19,7 +19,7 @@ from relay.cluster.routing.codec import (
     LANE,
     counts_record,
     frame_of,
-    have_record,
+    interest_record,
     plain_record,
 )
 from relay.cluster.routing.interest import InterestCursor, LocalInterest
@@ -76,7 +76,12 @@ class RecordBatcher:
         """Send everything that is queued for every peer."""
         self._scheduled = False
         for each in self._peers:
-            if each.records or each.counts or each.owes or not (each.telling is None or each.telling.done):
+            if (
+                each.records
+                or each.counts
+                or each.ack_due
+                or not (each.interest_cursor is None or each.interest_cursor.done)
+            ):
                 self._flush(each)
 
     def waiting_bytes(self, peer: PeerNode) -> int:
@@ -88,18 +93,18 @@ class RecordBatcher:
         counts, peer.counts = peer.counts, []
         if not peer.up:
             return
-        telling = peer.telling
+        telling = peer.interest_cursor
         has_changes = telling is not None and not telling.done
         congested = has_changes and self._transport.waiting_bytes(peer.node, LANE) * 2 > self._queue_bytes_max
-        if peer.owes and not congested:  # the peer takes an ack to mean that our interest is current
-            peer.owes = False
-            records.insert(0, plain_record(INTEREST_ACK, peer.known_so_far))
+        if peer.ack_due and not congested:  # the peer takes an ack to mean that our interest is current
+            peer.ack_due = False
+            records.insert(0, plain_record(INTEREST_ACK, peer.interest_ack))
         if counts:
             records.append(counts_record(counts))
         if has_changes and telling is not None:
             if not congested:
                 version, changes, reset = telling.next()
-                records.insert(0, have_record(version, changes, reset=reset))
+                records.insert(0, interest_record(version, changes, reset=reset))
                 if not telling.done:
                     self._clock.callLater(0, self.flush_later)
             else:
@@ -118,6 +123,6 @@ class RecordBatcher:
             self._write_frame(peer, records[at:])
 
     def _write_frame(self, peer: PeerNode, records: list[bytes]) -> None:
-        if not self._transport.send(peer.node, LANE, frame_of(records)) and peer.telling is not None:
+        if not self._transport.send(peer.node, LANE, frame_of(records)) and peer.interest_cursor is not None:
             # The link is overfull or lost. The frame may have contained interest changes, so resend them.
-            peer.telling = InterestCursor(self._interest, self._interest.boot, peer.acked_version)
+            peer.interest_cursor = InterestCursor(self._interest, self._interest.boot, peer.acked_version)

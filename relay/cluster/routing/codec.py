@@ -15,20 +15,20 @@
     5   ANSWER      The response to ASK: ``number u32`` and MessagePack ``[what, result]``. ``what`` is the kind of
                     query, copied from the request. ``result`` is encoded as JSON, because member info is stored as
                     JSON. With flag 1, the MessagePack is an error instead: ``[code, text, temporary, outcome]``.
-    6   HAVE        ``version u64`` and MessagePack ``[[what, realm, name, bits]…]``: changes to the sender's
+    6   INTEREST        ``version u64`` and MessagePack ``[[what, realm, name, bits]…]``: changes to the sender's
                     *interest*, which is the set of channels, users, procedures and sessions that it has (see
                     ``interest``). With flag 1, the receiver first discards the interest that it knows. Version 0 means
                     that more records follow.
     7   INTEREST_ACK
-                    MessagePack ``[boot, version, link]``: acknowledges HAVE records. With flag 1, it asks the peer to
-                    start sending HAVE records on a new link.
-    8   ABOUT       MessagePack ``PeerInfo``: the first record on a link.
+                    MessagePack ``[boot, version, link]``: acknowledges INTEREST records. With flag 1, it asks the peer to
+                    start sending INTEREST records on a new link.
+    8   PEER_INFO       MessagePack ``PeerInfo``: the first record on a link.
     9   PULL        Like TARGETED, always with a ``number``: a call to a procedure, user or session.
     10  REPLY       Like EVENT: a reply to the call ``number``. If the client frame has the flag ``more``, further
                     replies follow.
-    11  FURTHER     Like EVENT: the next part of a call, or its cancellation.
-    12  QUEUE_ASK   Like TARGETED: a client's frame for a queue's leader, with a ``relay.wire.internode.QueueRequest``.
-    13  QUEUE_TELL  Like EVENT: a response or message from a queue's leader. ``target`` is the session.
+    11  CALL_PART     Like EVENT: the next part of a call, or its cancellation.
+    12  QUEUE_REQUEST   Like TARGETED: a client's frame for a queue's leader, with a ``relay.wire.internode.QueueRequest``.
+    13  QUEUE_REPLY  Like EVENT: a response or message from a queue's leader. ``target`` is the session.
     32  WORK        ``number u32`` and MessagePack ``[what, content]``: a request between the workers of one node.
     33  WORKED      ``number u32`` and MessagePack ``[content, error]``: its response.
 
@@ -38,7 +38,7 @@
 receiver uses these bytes as a cache key, to avoid parsing them again.
 
 A node skips any record whose ``op`` it does not know. A later release can therefore add ops, and use them with each
-peer that lists them in its ABOUT record.
+peer that lists them in its PEER_INFO record.
 """
 
 from __future__ import annotations
@@ -70,31 +70,31 @@ TARGETED: Final = 2
 COUNTS: Final = 3
 ASK: Final = 4
 ANSWER: Final = 5
-HAVE: Final = 6
+INTEREST: Final = 6
 INTEREST_ACK: Final = 7
-ABOUT: Final = 8
+PEER_INFO: Final = 8
 PULL: Final = 9
 REPLY: Final = 10
-FURTHER: Final = 11
-QUEUE_ASK: Final = 12
-QUEUE_TELL: Final = 13
+CALL_PART: Final = 11
+QUEUE_REQUEST: Final = 12
+QUEUE_REPLY: Final = 13
 WORK: Final = 32
 WORKED: Final = 33
 LED_WORK: Final = 34
 LED_WORKED: Final = 35
-CREW: Final = 36
-WAYS: Final = 37
-HANDED: Final = 38
+WORKER_TABLE: Final = 36
+ROUTE_TABLE: Final = 37
+FORWARDED: Final = 38
 
 ERROR: Final = 1
 """Marks an ANSWER record as an error."""
 RESET: Final = 1
-"""Marks a HAVE record that replaces all earlier interest."""
+"""Marks a INTEREST record that replaces all earlier interest."""
 BEGIN: Final = 1
 """Marks an INTEREST_ACK record that asks the peer to start sending its interest on a new link."""
 
 NO_REALM: Final = b"-"
-"""A placeholder for the realm in REPLY and FURTHER records.
+"""A placeholder for the realm in REPLY and CALL_PART records.
 
 These records need no realm, because their number identifies the call.
 """
@@ -165,10 +165,10 @@ def message_record(realm: bytes, message: Message, target: bytes = b"", number: 
 class OriginCache:
     """Decodes message records, caching the realm and sender for each encoded origin."""
 
-    __slots__ = ("_known",)
+    __slots__ = ("_cache",)
 
     def __init__(self) -> None:
-        self._known: dict[bytes, tuple[str, Sender | None]] = {}
+        self._cache: dict[bytes, tuple[str, Sender | None]] = {}
 
     def read(self, frame: bytes, at: int, end: int) -> tuple[int, str, Message, bytes]:
         """Return the number, realm, message and target of a message record. Raises ``RemoteProtocolError``."""
@@ -181,7 +181,7 @@ class OriginCache:
         if message_at > end:
             raise RemoteProtocolError("origin and target of a message are longer than its record")
         origin = frame[at:target_at]
-        found = self._known.get(origin)
+        found = self._cache.get(origin)
         if found is None:
             found = self._learn(origin)
         message = decode_frame(frame, message_at, end)
@@ -190,9 +190,9 @@ class OriginCache:
 
     def _learn(self, origin: bytes) -> tuple[str, Sender | None]:
         found = read_origin(origin)
-        if len(self._known) >= ORIGINS_KNOWN_MAX:
-            self._known.clear()
-        self._known[origin] = found
+        if len(self._cache) >= ORIGINS_KNOWN_MAX:
+            self._cache.clear()
+        self._cache[origin] = found
         return found
 
 
@@ -258,17 +258,17 @@ def read_number(frame: bytes, at: int, end: int) -> tuple[int, memoryview]:
     return _NUMBER.unpack_from(frame, at)[0], memoryview(frame)[at + _NUMBER.size : end]
 
 
-def have_record(version: int, changes: list[tuple[int, str, str, int]], *, reset: bool = False) -> bytes:
-    """Encode a HAVE record from ``(what, realm, name, bits)`` changes."""
+def interest_record(version: int, changes: list[tuple[int, str, str, int]], *, reset: bool = False) -> bytes:
+    """Encode a INTEREST record from ``(what, realm, name, bits)`` changes."""
     body = encode(changes)
-    return _VERSIONED.pack(_VERSIONED.size - 4 + len(body), HAVE, RESET if reset else 0, version) + body
+    return _VERSIONED.pack(_VERSIONED.size - 4 + len(body), INTEREST, RESET if reset else 0, version) + body
 
 
 _CHANGES: Final = msgspec.msgpack.Decoder(list[tuple[int, str, str, int]])
 
 
-def read_have(frame: bytes, at: int, end: int) -> tuple[int, list[tuple[int, str, str, int]]]:
-    """Decode the version and changes of a HAVE record. Raises ``RemoteProtocolError``."""
+def read_interest(frame: bytes, at: int, end: int) -> tuple[int, list[tuple[int, str, str, int]]]:
+    """Decode the version and changes of a INTEREST record. Raises ``RemoteProtocolError``."""
     try:
         (version,) = _VERSION.unpack_from(frame[at : at + _VERSION.size])
         return version, _CHANGES.decode(memoryview(frame)[at + _VERSION.size : end])
@@ -314,18 +314,18 @@ def plain_record(op: int, content: object, flags: int = 0) -> bytes:
     return _HEAD.pack(_OP_AND_FLAGS_BYTES + len(body), op, flags) + body
 
 
-def read_heard(frame: bytes, at: int, end: int) -> InterestAck:
+def read_interest_ack(frame: bytes, at: int, end: int) -> InterestAck:
     """Decode an INTEREST_ACK record. Raises ``RemoteProtocolError``."""
     return _read(_INTEREST_ACK, frame, at, end)
 
 
-def read_about(frame: bytes, at: int, end: int) -> PeerInfo:
-    """Decode an ABOUT record. Raises ``RemoteProtocolError``."""
-    return _read(_ABOUT, frame, at, end)
+def read_peer_info(frame: bytes, at: int, end: int) -> PeerInfo:
+    """Decode an PEER_INFO record. Raises ``RemoteProtocolError``."""
+    return _read(_PEER_INFO, frame, at, end)
 
 
 _INTEREST_ACK: Final = msgspec.msgpack.Decoder(InterestAck)
-_ABOUT: Final = msgspec.msgpack.Decoder(PeerInfo)
+_PEER_INFO: Final = msgspec.msgpack.Decoder(PeerInfo)
 
 
 def _read(decoder: msgspec.msgpack.Decoder[T], frame: bytes, at: int, end: int) -> T:

@@ -19,17 +19,17 @@ from relay.wire.internode import DeliveryTally, Target
 
 Device = tuple[str, str, str]
 """Realm, user and device."""
-Over = Callable[[], errors.RelayError | None]
+FinishClaim = Callable[[], errors.RelayError | None]
 
 
 class DeviceClaim:
     """One connection's pending claim on a device. The ``end`` callback is called once."""
 
-    __slots__ = ("_end", "beaten", "timer")
+    __slots__ = ("_end", "lost", "timer")
 
     def __init__(self, end: Callable[[], object]) -> None:
         self._end: Callable[[], object] | None = end
-        self.beaten = False
+        self.lost = False
         self.timer: TimerCall | None = None
 
     def end(self, refused: bool) -> None:
@@ -37,7 +37,7 @@ class DeviceClaim:
         end, self._end = self._end, None
         if self.timer is not None:
             self.timer.cancel()
-        self.beaten = self.beaten or refused
+        self.lost = self.lost or refused
         if end is not None:
             end()
 
@@ -72,7 +72,7 @@ class DeviceClaims:
     def __iter__(self) -> Iterator[Device]:
         return iter(list(self._open))
 
-    def begin(self, device: Device, refuse: bool, done: Callable[[Over], object]) -> None:
+    def begin(self, device: Device, refuse: bool, done: Callable[[FinishClaim], object]) -> None:
         """Claim ``device``, and call ``done(over)`` once the other nodes have responded or the wait times out.
 
         ``over`` is a function that the caller must call to release the claim. It returns an error if the session must
@@ -85,7 +85,7 @@ class DeviceClaims:
             if not claims:
                 del self._open[device]
             text = "the device is already connected, or is connecting to another node"
-            return errors.Conflict(text) if claim.beaten else None
+            return errors.Conflict(text) if claim.lost else None
 
         claim = DeviceClaim(lambda: done(over))
         self._open.setdefault(device, {})[claim] = None
@@ -100,12 +100,12 @@ class DeviceClaims:
         else:
             claim.end(False)
 
-    def meets(self, device: Device, node: int) -> bool:
+    def resolve_conflict(self, device: Device, node: int) -> bool:
         """Resolve a competing claim from ``node``. Return True if this node has a claim that wins."""
         claims = self._open.get(device)
         if claims is None:
             return False
         if node > self._node:
             for claim in claims:
-                claim.beaten = True
+                claim.lost = True
         return node < self._node

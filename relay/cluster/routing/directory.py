@@ -28,16 +28,16 @@ class PeerInterest:
         bit: The peer's bit in node bitmasks.
         boot: Identifies the current run of the peer's process.
         version: The last version of its interest that was received, or 0 if the copy is incomplete.
-        filling: Whether the peer is in the middle of sending a full copy of its interest.
+        syncing: Whether the peer is in the middle of sending a full copy of its interest.
     """
 
-    __slots__ = ("bit", "bits", "boot", "filling", "stale", "version")
+    __slots__ = ("bit", "bits", "boot", "stale", "syncing", "version")
 
     def __init__(self, bit: int) -> None:
         self.bit = bit
         self.boot = 0
         self.version = 0
-        self.filling = False
+        self.syncing = False
         self.bits: ShardedBitmaskDict[Key] = ShardedBitmaskDict()
         self.stale: ShardedBitmaskDict[Key] = ShardedBitmaskDict()
         """Entries that the peer announced earlier, but has not repeated since it began resending everything.
@@ -63,7 +63,7 @@ class NameIndex:
         if is_pattern(name):
             (self.patterns.add if wanted else self.patterns.remove)(name, bit)
         else:
-            _mark(self.names, name, bit, wanted)
+            _set_bit(self.names, name, bit, wanted)
 
     def find(self, name: str) -> int:
         """Return the bitmask of nodes that have ``name`` or a pattern that matches it."""
@@ -129,14 +129,14 @@ class InterestDirectory:
     """
 
     def __init__(self, turned: Callable[[Key, bool], object]) -> None:
-        self.places: dict[str, RealmDirectory] = {}
+        self.realms: dict[str, RealmDirectory] = {}
         self.sessions: ShardedBitmaskDict[str] = ShardedBitmaskDict()
         """The current node of each session that has migrated away from the node that issued its ID."""
         self.groups = 0
         """The number of shared subscriptions on other nodes. One that has subscribers on two nodes counts twice."""
-        self._turned = turned
+        self._on_occupancy = turned
 
-    def take(self, known: PeerInterest, version: int, changes: list[Change], reset: bool) -> None:
+    def apply_changes(self, known: PeerInterest, version: int, changes: list[Change], reset: bool) -> None:
         """Update ``known``, which records one peer's interest, with the changes that the peer has announced.
 
         A ``version`` of 0 means that more changes follow. If ``reset`` is true, the peer has started to resend
@@ -145,7 +145,7 @@ class InterestDirectory:
         if reset:
             known.stale = known.bits.copy()
             known.version = 0
-            known.filling = True
+            known.syncing = True
         stale = known.stale or None
         for what, realm, name, bits in changes:
             key = (what, realm, name)
@@ -154,12 +154,12 @@ class InterestDirectory:
             self._set(known, key, bits)
         if version:
             known.version = version
-            known.filling = False
+            known.syncing = False
 
-    def give_up(self, known: PeerInterest) -> None:
+    def mark_stale(self, known: PeerInterest) -> None:
         """Mark all entries of a lost peer as stale, for ``sweep`` to remove."""
         known.boot = known.version = 0
-        known.filling = False
+        known.syncing = False
         known.stale = known.bits.copy()
 
     def sweep(self, known: PeerInterest, limit: int = STEP) -> bool:
@@ -175,15 +175,15 @@ class InterestDirectory:
             return
         what, realm, name = key
         if what == SESSION:
-            _mark(self.sessions, name, known.bit, bool(after & HERE))
+            _set_bit(self.sessions, name, known.bit, bool(after & HERE))
         if what not in (CHANNEL, USER, PROCEDURE):
             return  # not part of a realm, or from a newer version
-        place = self.places.get(realm)
+        place = self.realms.get(realm)
         if place is None:
-            place = self.places[realm] = RealmDirectory()
+            place = self.realms[realm] = RealmDirectory()
         bit = known.bit
         if what == USER:
-            _mark(place.users, name, bit, bool(after & HERE))
+            _set_bit(place.users, name, bit, bool(after & HERE))
         elif what == PROCEDURE:
             place.provide(name, bit, after)
         elif name.startswith(GROUP_PREFIX):
@@ -194,10 +194,10 @@ class InterestDirectory:
                 place.members.set(name, bit, bool(after & HERE))
             if changed & WATCHED:
                 place.watchers.set(name, bit, bool(after & WATCHED))
-            if changed & OCCUPIED and _mark(place.occupied, name, bit, bool(after & OCCUPIED)):
-                self._turned(key, bool(after & OCCUPIED))
+            if changed & OCCUPIED and _set_bit(place.occupied, name, bit, bool(after & OCCUPIED)):
+                self._on_occupancy(key, bool(after & OCCUPIED))
         if not after and place.empty:
-            self.places.pop(realm, None)
+            self.realms.pop(realm, None)
 
     def _group(self, place: RealmDirectory, name: str, bit: int, wanted: bool) -> None:
         pattern = name.removeprefix(GROUP_PREFIX).partition(".")[2]
@@ -209,26 +209,26 @@ class InterestDirectory:
 
     def members(self, realm: str, name: str) -> int:
         """Return the nodes with subscribers of a channel, or of a pattern that matches it."""
-        place = self.places.get(realm)
+        place = self.realms.get(realm)
         return 0 if place is None else place.members.find(name)
 
     def watchers(self, realm: str, name: str) -> int:
         """Return the nodes with clients that watch a channel's presence."""
-        place = self.places.get(realm)
+        place = self.realms.get(realm)
         return 0 if place is None else place.watchers.find(name)
 
     def occupied(self, realm: str, name: str) -> int:
         """Return the nodes where a channel has members, including disconnected ones that may return."""
-        place = self.places.get(realm)
+        place = self.realms.get(realm)
         return 0 if place is None else place.occupied.get(name)
 
     def users(self, realm: str, user: str) -> int:
         """Return the nodes with sessions of a user."""
-        place = self.places.get(realm)
+        place = self.realms.get(realm)
         return 0 if place is None else place.users.get(user)
 
 
-def _mark(table: ShardedBitmaskDict[str], name: str, bit: int, wanted: bool) -> bool:
+def _set_bit(table: ShardedBitmaskDict[str], name: str, bit: int, wanted: bool) -> bool:
     """Set or clear a node's bit for ``name``.
 
     Return True if the name has just gained its first node or lost its last.

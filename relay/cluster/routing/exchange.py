@@ -22,7 +22,7 @@ from relay.wire import internode
 from relay.wire.internode import Target
 from relay.wire.message import Message
 
-KNOWS: Final = (
+FEATURES: Final = (
     "moves",
     internode.ERRANDS,
     internode.PARTS,
@@ -67,9 +67,9 @@ class MessageExchange:
         random: Callable[[], float],
         options: MessageOptions,
     ) -> None:
-        self.here = here
+        self.local_node = here
         self._on_lost: list[Callable[[int], object]] = []
-        self._on_back: list[Callable[[int], object]] = []
+        self._on_peer_ready: list[Callable[[int], object]] = []
         self._boot = boot
         self._prefix = prefix
         self._reports = reports
@@ -79,7 +79,7 @@ class MessageExchange:
         self.directory = InterestDirectory(self._occupancy_changed)
         self.mirror = RemotePresence(options.members_max, self._notify_watchers)
         self.peers = PeerNodes(
-            transport, self.interest, self.directory, clock, at_turn_end, options, self._about, self
+            transport, self.interest, self.directory, clock, at_turn_end, options, self._peer_info, self
         )
         self.announcements = InterestAnnouncer(self.peers, self.interest, wheel)
         self.delivery = RemoteNodes(
@@ -93,74 +93,74 @@ class MessageExchange:
     def follow(self, lost: Callable[[int], object], back: Callable[[int], object]) -> None:
         """Register two callbacks, each of which receives a node number.
 
-        ``lost`` is called when messages can no longer be sent to a peer. ``back`` is called when a peer appears for the
+        ``lost`` is called when messages can no longer be sent to a peer. ``peer_ready`` is called when a peer appears for the
         first time or returns.
         """
         self._on_lost.append(lost)
-        self._on_back.append(back)
+        self._on_peer_ready.append(back)
 
     def start(self) -> None:
         """Start handling incoming records. Links may already be up."""
-        lane = self.here.lane
+        lane = self.local_node.lane
         if lane is None:
-            self.peers.start(self.arrivals.take)
+            self.peers.start(self.arrivals.dispatch)
         else:
-            self.peers.start(FastPathArrivals(lane, self.arrivals, self.delivery.calls, self.here).take)
+            self.peers.start(FastPathArrivals(lane, self.arrivals, self.delivery.calls, self.local_node).dispatch)
 
     def stop(self) -> None:
         """Stop all timers."""
         self.peers.stop()
         self.delivery.meeting.stop()
 
-    def _about(self, link: int) -> PeerInfo:
-        return PeerInfo(self._boot, link, self._prefix, self._options.frame_bytes_max, KNOWS, self._reports())
+    def _peer_info(self, link: int) -> PeerInfo:
+        return PeerInfo(self._boot, link, self._prefix, self._options.frame_bytes_max, FEATURES, self._reports())
 
     def _occupancy_changed(self, key: Key, occupied: bool) -> None:
         """Handle a channel getting its first remote member, or losing its last."""
         if not self.interest.bits.get(key, 0) & OCCUPIED:
-            self.here.occupied(key[1], key[2], occupied)
+            self.local_node.occupied(key[1], key[2], occupied)
 
     def _notify_watchers(self, realm: str, message: Message) -> None:
-        self.here.tell(realm, WATCHERS, message)
+        self.local_node.tell(realm, WATCHERS, message)
 
     def _resolve_devices(self, peer: PeerNode, devices: Iterator[tuple[str, str, str, str, bool]]) -> None:
         for number, (realm, user, device, age, connected) in enumerate(devices):
-            if self.directory.users(realm, user) & peer.known.bit:
+            if self.directory.users(realm, user) & peer.interest.bit:
                 target = encode(Target.for_older_session(user, device, age, connected=connected))
-                self.peers.post.send(peer, message_record(realm.encode(), NOTHING, target))
+                self.peers.batcher.send(peer, message_record(realm.encode(), NOTHING, target))
             if number >= STEP:
                 self._clock.callLater(0, self._resolve_devices, peer, devices)
                 return
 
     # --- PeerObserver -------------------------------------------------------------------------------------------------
 
-    def told(self) -> None:
+    def interest_acked(self) -> None:
         """Wake the callers that are waiting for acknowledgements from peers.
 
         Peers acknowledge each change to this node's channels, users or procedures.
         """
-        self.announcements.heard()
+        self.announcements.check_acks()
 
     def usable(self, peer: PeerNode) -> None:
         """Tell the core that ``peer`` can now be sent messages.
 
         The core can then send its announcements about migrated sessions ahead of any client's message.
         """
-        self.here.linked(peer.known.bit)
+        self.local_node.linked(peer.interest.bit)
 
-    def forgotten(self, peer: PeerNode) -> None:
+    def peer_expired(self, peer: PeerNode) -> None:
         """Remove the channel members of a node that has restarted or has been absent for too long."""
-        self.mirror.lost(peer.known.bit)
+        self.mirror.node_lost(peer.interest.bit)
 
-    def gone(self, peer: PeerNode) -> None:
+    def peer_lost(self, peer: PeerNode) -> None:
         """Fail the pending requests to a node that can no longer be reached. The node may still have executed them."""
         peer.latest.clear()
-        self.delivery.queries.node_lost(peer.known.bit)
-        self.delivery.calls.node_lost(peer.known.bit)
+        self.delivery.queries.node_lost(peer.interest.bit)
+        self.delivery.calls.node_lost(peer.interest.bit)
         for lost in self._on_lost:
             lost(peer.node)
 
-    def back(self, peer: PeerNode) -> None:
+    def peer_ready(self, peer: PeerNode) -> None:
         """Resynchronize with a node that has appeared or returned.
 
         Local presence watchers are notified of the joins and leaves that they missed. If a device has a session on both
@@ -169,10 +169,10 @@ class MessageExchange:
         """
         for realm, user, device in self.delivery.claims:
             claim = encode(Target(internode.DEVICE, user, device))
-            self.peers.post.send(peer, message_record(realm.encode(), NOTHING, claim))
-        self._resolve_devices(peer, self.here.devices())
-        self.here.reconcile()
-        for back in self._on_back:
+            self.peers.batcher.send(peer, message_record(realm.encode(), NOTHING, claim))
+        self._resolve_devices(peer, self.local_node.devices())
+        self.local_node.reconcile()
+        for back in self._on_peer_ready:
             back(peer.node)
-        for realm, name in list(self.mirror.of(peer.known.bit)):
-            self.delivery.comparisons.begin(peer.known.bit, realm, name)
+        for realm, name in list(self.mirror.channels_on(peer.interest.bit)):
+            self.delivery.comparisons.begin(peer.interest.bit, realm, name)

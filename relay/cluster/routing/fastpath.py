@@ -54,7 +54,7 @@ class FastPathArrivals:
     def __init__(
         self, arrive: Callable[..., tuple[int, int]], arrivals: InboundDispatcher, calls: RemoteCalls, here: ILocalNode
     ) -> None:
-        self._here = here
+        self._local_node = here
         self._source = here.source
         self._arrive = arrive
         self._arrivals = arrivals
@@ -62,11 +62,11 @@ class FastPathArrivals:
         self._origins = DecodeCache(codec.read_origin)
         self._targets = DecodeCache(_plain_target)
 
-    def take(self, peer: PeerNode, frame: bytes) -> None:
+    def dispatch(self, peer: PeerNode, frame: bytes) -> None:
         """Handle all records of a batch in order. Raises ``RemoteProtocolError``."""
         at, size, link = 1, len(frame), self._calls.link_to(peer)
         while at < size:
-            if self._here.fenced():  # the compiled code would deliver late messages
+            if self._local_node.fenced():  # the compiled code would deliver late messages
                 begin, at = at, size
             else:
                 self._source.node = link.node  # a migrating receiver needs to know where an event came from
@@ -75,7 +75,7 @@ class FastPathArrivals:
                 finally:
                     self._source.node = 0
             if begin < at:
-                self._arrivals.take(peer, frame if at - begin == size - 1 else codec.frame_of([frame[begin:at]]))
+                self._arrivals.dispatch(peer, frame if at - begin == size - 1 else codec.frame_of([frame[begin:at]]))
 
     def _failed(self, error: Exception) -> None:
         self._arrivals.failed += 1

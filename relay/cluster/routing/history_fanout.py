@@ -1,7 +1,7 @@
 """Forwards stored publications from the process that hosts a history to the other workers.
 
 Each stored publication is delivered to the local subscribers, and sent to every worker that has subscribers. The
-publisher gets its response only when no link to a worker has more than ``CROWDED_BYTES`` queued.
+publisher gets its response only when no link to a worker has more than ``CONGESTED_BYTES`` queued.
 
 A slow worker therefore slows publishers down instead of losing messages. A worker can still miss publications while it
 is considered lost. When the worker returns, it is sent a ``missed`` notice. It then makes its clients reconnect and
@@ -16,12 +16,12 @@ from typing import Final
 
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.internal_rpc import InternalRpc
-from relay.cluster.routing.remote_history import PIECE_BYTES, Told
+from relay.cluster.routing.remote_history import PIECE_BYTES, StoredPublication
 from relay.interfaces.records import HistoryAppend, Publication
 from relay.util.timer_wheel import TimerWheel
 
-CROWDED_BYTES: Final = 4_194_304
-BEHIND_BYTES: Final = 3 * CROWDED_BYTES
+CONGESTED_BYTES: Final = 4_194_304
+BEHIND_BYTES: Final = 3 * CONGESTED_BYTES
 POLL_INTERVAL_S: Final = 0.01
 
 
@@ -38,16 +38,16 @@ class HistoryFanout:
         self._peers = exchange.peers
         self._work = work
         self._wheel = wheel
-        self._here = here
+        self._deliver_locally = here
         self._waiting: deque[Callable[[], None]] = deque()
-        self._away: set[int] = set()
+        self._lost_workers: set[int] = set()
 
-    def tell(self, batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
+    def send_batch(self, batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
         """Send a batch of publications to the workers that have subscribers. Retained messages go to all workers.
 
         ``done`` is called once no link to a worker is congested.
         """
-        rows: dict[int, list[Told]] = defaultdict(list)
+        rows: dict[int, list[StoredPublication]] = defaultdict(list)
         sizes: dict[int, int] = defaultdict(int)
         peers = self._peers
         for each in batch:
@@ -56,8 +56,8 @@ class HistoryFanout:
             nodes = peers.usable
             if not each.retained:
                 nodes &= self._directory.members(each.realm, each.channel)
-            for peer in peers.of(nodes) if nodes else ():
-                who = self._work.who_is(peer.node)
+            for peer in peers.in_mask(nodes) if nodes else ():
+                who = self._work.process_id(peer.node)
                 if who < 0:
                     continue  # it is on another node, which has its own copy of the history
                 rows[who].append(row)
@@ -65,7 +65,7 @@ class HistoryFanout:
                 if sizes[who] > PIECE_BYTES:
                     self._work.notify(who, "stored", rows.pop(who))
                     sizes[who] = 0
-            self._here(*row)
+            self._deliver_locally(*row)
         for who, found in rows.items():
             self._work.notify(who, "stored", found)
         if self._waiting or self._congested():
@@ -75,7 +75,7 @@ class HistoryFanout:
         else:
             done()
 
-    def told(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
+    def forward(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
         """Forward a publication that the cluster has stored.
 
         This method cannot slow the publisher down. A worker that lags too far behind therefore misses the publication.
@@ -83,27 +83,27 @@ class HistoryFanout:
         """
         peers = self._peers
         nodes = peers.usable if publication.retained else self._directory.members(realm, channel)
-        for peer in peers.of(nodes & peers.usable):
-            who = self._work.who_is(peer.node)
-            if who < 0 or who in self._away:
+        for peer in peers.in_mask(nodes & peers.usable):
+            who = self._work.process_id(peer.node)
+            if who < 0 or who in self._lost_workers:
                 continue
-            if peers.post.waiting_bytes(peer) > BEHIND_BYTES:
-                self._away.add(who)
+            if peers.batcher.waiting_bytes(peer) > BEHIND_BYTES:
+                self._lost_workers.add(who)
                 self._await_drain(who)
             else:
                 self._work.notify(who, "stored", [(realm, channel, epoch, publication)])
 
     def _await_drain(self, who: int) -> None:
         peer = self._peers.by_node.get(self._work.node_of(who))
-        if peer is not None and self._peers.post.waiting_bytes(peer) > CROWDED_BYTES:
+        if peer is not None and self._peers.batcher.waiting_bytes(peer) > CONGESTED_BYTES:
             self._wheel.after(POLL_INTERVAL_S, lambda: self._await_drain(who))
         else:
-            self.back(who)
+            self.worker_ready(who)
 
     def _congested(self) -> bool:
         peers = self._peers
-        peer = (each for each in peers.of(peers.usable) if each.busy and self._work.who_is(each.node) >= 0)
-        return any(peers.post.waiting_bytes(each) > CROWDED_BYTES for each in peer)
+        peer = (each for each in peers.in_mask(peers.usable) if each.busy and self._work.process_id(each.node) >= 0)
+        return any(peers.batcher.waiting_bytes(each) > CONGESTED_BYTES for each in peer)
 
     def _poll(self) -> None:
         if self._congested():
@@ -113,7 +113,7 @@ class HistoryFanout:
         for done in waiting:
             done()
 
-    def when_known(self, worker: int, version: int, function: Callable[[], None], boot: int = 0) -> None:
+    def when_synced(self, worker: int, version: int, function: Callable[[], None], boot: int = 0) -> None:
         """Call ``function`` once this process is up to date with the subscriptions of ``worker``.
 
         Each worker numbers its subscription changes, and ``version`` is the number to wait for. ``boot`` identifies the
@@ -121,18 +121,18 @@ class HistoryFanout:
         restarts, because its numbering then starts again.
         """
         peer = self._peers.by_node.get(self._work.node_of(worker))
-        if peer is None or peer.known.version >= version or (boot and peer.known.boot != boot):
+        if peer is None or peer.interest.version >= version or (boot and peer.interest.boot != boot):
             function()
         else:
-            boot = peer.known.boot
-            self._wheel.after(POLL_INTERVAL_S, lambda: self.when_known(worker, version, function, boot))
+            boot = peer.interest.boot
+            self._wheel.after(POLL_INTERVAL_S, lambda: self.when_synced(worker, version, function, boot))
 
-    def lost(self, worker: int) -> None:
+    def worker_lost(self, worker: int) -> None:
         """Record that a worker has exited or gone silent."""
-        self._away.add(worker)
+        self._lost_workers.add(worker)
 
-    def back(self, worker: int) -> None:
+    def worker_ready(self, worker: int) -> None:
         """Notify a returning worker if it has missed publications."""
-        if worker in self._away:
-            self._away.discard(worker)
+        if worker in self._lost_workers:
+            self._lost_workers.discard(worker)
             self._work.notify(worker, "missed", None)

@@ -30,7 +30,7 @@ from relay.cluster.routing.device_claims import DeviceClaims
 from relay.cluster.routing.peers import PeerNode, PeerNodes
 from relay.cluster.routing.queries import PendingQueries
 from relay.cluster.routing.remote_calls import RemoteCalls
-from relay.cluster.routing.remote_presence import RemotePresence, as_kept
+from relay.cluster.routing.remote_presence import RemotePresence, with_encoded_info
 from relay.errors import RemoteProtocolError
 from relay.interfaces import ILocalNode
 from relay.wire import internode, kinds
@@ -45,11 +45,11 @@ ANSWERS: Final[dict[str, Any]] = {
     internode.PRESENCE: msgspec.json.Decoder(UserPresence),
 }
 _TARGET: Final = msgspec.msgpack.Decoder(Target)
-_QUESTION: Final = msgspec.msgpack.Decoder(PresenceQuery)
+_QUERY: Final = msgspec.msgpack.Decoder(PresenceQuery)
 _ANSWER: Final = msgspec.msgpack.Decoder(tuple[str, bytes])
 _ERROR: Final = msgspec.msgpack.Decoder(codec.Error)
 
-QueueAsked = Callable[[int, str, bytes, Message], object]
+OnQueueRequest = Callable[[int, str, bytes, Message], object]
 
 
 class InboundDispatcher:
@@ -69,7 +69,7 @@ class InboundDispatcher:
         self._node = node
         self.skipped = 0  # records with an unknown op
         self.failed = 0  # messages whose handling failed
-        self._here = here
+        self._local_node = here
         self._source = here.source
         self._peers = peers
         self._queries = queries
@@ -78,20 +78,20 @@ class InboundDispatcher:
         self._origins = OriginCache()
         self._targets: dict[bytes, Target] = {}
         self._table: dict[int, Callable[[PeerNode, bytes, int, int, int], object]] = {
-            codec.EVENT: self._event,
-            codec.TARGETED: self._tell,
+            codec.EVENT: self._handle_event,
+            codec.TARGETED: self._handle_targeted,
             codec.COUNTS: self._counts,
-            codec.ASK: self._ask,
-            codec.ANSWER: self._answer,
-            codec.HAVE: self._have,
-            codec.INTEREST_ACK: self._heard,
-            codec.ABOUT: self._about,
-            codec.PULL: self._pull,
-            codec.REPLY: self._reply,
-            codec.FURTHER: self._further,
+            codec.ASK: self._handle_query,
+            codec.ANSWER: self._handle_answer,
+            codec.INTEREST: self._handle_interest,
+            codec.INTEREST_ACK: self._handle_interest_ack,
+            codec.PEER_INFO: self._handle_peer_info,
+            codec.PULL: self._handle_call,
+            codec.REPLY: self._handle_reply,
+            codec.CALL_PART: self._handle_call_part,
         }
 
-    def take(self, peer: PeerNode, frame: bytes) -> None:
+    def dispatch(self, peer: PeerNode, frame: bytes) -> None:
         """Handle all records of a batch in order. Raises ``RemoteProtocolError``."""
         table, source = self._table, self._source
         try:
@@ -107,40 +107,40 @@ class InboundDispatcher:
 
     # --- messages -------------------------------------------------------------------------------------------------
 
-    def _event(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _handle_event(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, realm, event, mark = self._origins.read(frame, at, end)
         if mark:
             _follow(event, mark.decode("utf-8", "replace"))
-        self._source.node = peer.known.bit
+        self._source.node = peer.interest.bit
         reached = 0
         try:
-            reached = self._here.publish(realm, event)
+            reached = self._local_node.publish(realm, event)
         except Exception as error:  # noqa: BLE001 - one failed message must not block those after it
             self._fail(event, error)
         if number:
             self._calls.link_to(peer).send_counts([(number, reached, reached)], True)
 
-    def _tell(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _handle_targeted(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, realm, message, packed = self._origins.read(frame, at, end)
         target = self._target(packed)
         if target.way:
             _follow(message, target.way)
-        self._source.node = peer.known.bit
+        self._source.node = peer.interest.bit
         if target.what == internode.WATCHERS:
-            if not self._presence.changed(peer.known.bit, realm, message, target.migrated):
+            if not self._presence.apply_event(peer.interest.bit, realm, message, target.migrated):
                 return
         elif target.what == internode.DEVICE:
-            self._source.sent_after = peer.heard_at if target.repeated else peer.sent_after
-            if self._claims.meets((realm, target.name, target.device or ""), peer.node):
+            self._source.sent_after = peer.last_received_at if target.repeated else peer.sent_after
+            if self._claims.resolve_conflict((realm, target.name, target.device or ""), peer.node):
                 text = f"the device is connecting to node {self._node}"
                 self._refuse(peer, number, message, errors.Conflict(text))
-                self._peers.post.send(peer, _claim(realm, target, message))  # the refusal may arrive too late
+                self._peers.batcher.send(peer, _claim(realm, target, message))  # the refusal may arrive too late
                 return
         elif target.what == internode.OLDER and (realm, target.name, target.device or "") in self._claims:
             # A session of this device is about to start here, and that node missed the claim.
-            self._peers.post.send(peer, _claim(realm, target, message))
+            self._peers.batcher.send(peer, _claim(realm, target, message))
         try:
-            found = self._here.tell(realm, target, message)
+            found = self._local_node.tell(realm, target, message)
         except Exception as error:  # noqa: BLE001 - one failed message must not block those after it
             self._refuse(peer, number, message, error)
             return
@@ -169,7 +169,7 @@ class InboundDispatcher:
     def _count(self, peer: PeerNode, number: int, addressed: int, reached: int) -> None:
         if number:
             peer.counts.append((number, addressed, reached))
-            self._peers.post.flush_later()
+            self._peers.batcher.flush_later()
 
     def _refuse(self, peer: PeerNode, number: int, message: Message, error: BaseException) -> None:
         if not isinstance(error, errors.RelayError):
@@ -177,7 +177,7 @@ class InboundDispatcher:
             error = errors.InternalError()
         if number:
             told = numbered_record(codec.ANSWER, number, codec.error_row(error), ERROR)
-            self._peers.post.send(peer, told)
+            self._peers.batcher.send(peer, told)
 
     def _fail(self, message: Message, error: BaseException) -> None:
         self.failed += 1
@@ -189,13 +189,13 @@ class InboundDispatcher:
 
     def _counts(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         for number, addressed, reached in codec.read_counts(frame, at, end):
-            self._queries.counted(peer.known.bit, number, addressed, reached)
+            self._queries.counts_received(peer.interest.bit, number, addressed, reached)
 
     # --- queries --------------------------------------------------------------------------------------------------
 
-    def _ask(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _handle_query(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, packed = codec.read_number(frame, at, end)
-        question = _read(_QUESTION, packed)
+        question = _read(_QUERY, packed)
 
         def answer(found: Any) -> None:
             if isinstance(found, errors.RelayError):
@@ -203,14 +203,14 @@ class InboundDispatcher:
             else:
                 # Sent as JSON, because that is how member info is stored.
                 told = (question.what, msgspec.json.encode(found))
-                self._peers.post.send(peer, numbered_record(codec.ANSWER, number, told))
+                self._peers.batcher.send(peer, numbered_record(codec.ANSWER, number, told))
 
         try:
-            self._here.ask(question, answer)
+            self._local_node.ask(question, answer)
         except errors.RelayError as error:
             answer(error)
 
-    def _answer(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _handle_answer(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, packed = codec.read_number(frame, at, end)
         answer: Any
         if flags & ERROR:
@@ -221,30 +221,30 @@ class InboundDispatcher:
                 raise RemoteProtocolError(f"an answer to an unknown query {what!r}")
             answer = _read(ANSWERS[what], text)
             if isinstance(answer, Members):
-                answer = Members(answer.count, tuple(map(as_kept, answer.members)))
-        self._queries.answered(peer.known.bit, number, answer)
+                answer = Members(answer.count, tuple(map(with_encoded_info, answer.members)))
+        self._queries.answer_received(peer.interest.bit, number, answer)
 
     # --- calls ----------------------------------------------------------------------------------------------------
 
-    def _pull(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _handle_call(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, realm, message, packed = self._origins.read(frame, at, end)
-        self._source.node = peer.known.bit
+        self._source.node = peer.interest.bit
         target = self._target(packed)
         if target.way:
             _follow(message, target.way)
         self._calls.call_received(peer, number, realm, target, message)
 
-    def _reply(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _handle_reply(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, _, reply, _ = self._origins.read(frame, at, end)
         self._calls.reply_received(peer, number, reply)
 
-    def _further(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+    def _handle_call_part(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
         number, _, message, _ = self._origins.read(frame, at, end)
-        self._calls.further_received(peer, number, message)
+        self._calls.part_received(peer, number, message)
 
     # --- queues ---------------------------------------------------------------------------------------------------
 
-    def share_queues(self, asked: QueueAsked, told: Callable[[int, str, Message], object]) -> None:
+    def share_queues(self, asked: OnQueueRequest, told: Callable[[int, str, Message], object]) -> None:
         """Register the handlers for queue records.
 
         Args:
@@ -267,7 +267,7 @@ class InboundDispatcher:
             _, _, message, session = self._origins.read(frame, at, end)
             told(peer.node, session.decode("ascii", "replace"), message)
 
-        self._table |= {codec.QUEUE_ASK: ask, codec.QUEUE_TELL: tell}
+        self._table |= {codec.QUEUE_REQUEST: ask, codec.QUEUE_REPLY: tell}
 
     # --- workers of one node ------------------------------------------------------------------------------------------
 
@@ -281,15 +281,15 @@ class InboundDispatcher:
 
     # --- interest exchange ------------------------------------------------------------------------------------------
 
-    def _have(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        version, changes = codec.read_have(frame, at, end)
+    def _handle_interest(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        version, changes = codec.read_interest(frame, at, end)
         self._peers.interest_received(peer, version, changes, bool(flags & RESET))
 
-    def _heard(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        self._peers.ack_received(peer, codec.read_heard(frame, at, end), bool(flags & BEGIN))
+    def _handle_interest_ack(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        self._peers.ack_received(peer, codec.read_interest_ack(frame, at, end), bool(flags & BEGIN))
 
-    def _about(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
-        self._peers.info_received(peer, codec.read_about(frame, at, end))
+    def _handle_peer_info(self, peer: PeerNode, frame: bytes, flags: int, at: int, end: int) -> None:
+        self._peers.info_received(peer, codec.read_peer_info(frame, at, end))
 
 
 def _claim(realm: str, device: Target, message: Message) -> bytes:

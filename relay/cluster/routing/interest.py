@@ -118,14 +118,14 @@ class InterestCursor:
     process that the peer's copy came from, and ``version`` is the version of that copy.
     """
 
-    __slots__ = ("_all", "_begun", "_interest", "told")
+    __slots__ = ("_interest", "_started", "_unsent_keys", "sent_version")
 
     def __init__(self, interest: LocalInterest, boot: int, version: int) -> None:
         self._interest = interest
-        self._begun = False
-        self._all: list[Key] | None = None
+        self._started = False
+        self._unsent_keys: list[Key] | None = None
         """The keys that remain to be sent in a full copy, consumed from the end."""
-        self.told = version if boot == interest.boot and version <= interest.version else 0
+        self.sent_version = version if boot == interest.boot and version <= interest.version else 0
 
     @property
     def done(self) -> bool:
@@ -133,7 +133,7 @@ class InterestCursor:
 
         This is False until the first record has been produced, so that the peer gets one even if nothing has changed.
         """
-        return self._begun and self._all is None and self.told == self._interest.version
+        return self._started and self._unsent_keys is None and self.sent_version == self._interest.version
 
     def next(self, limit: int = STEP) -> tuple[int, list[Change], bool]:
         """Return the next batch of changes to send, as ``(version, changes, reset)``.
@@ -141,19 +141,19 @@ class InterestCursor:
         ``version`` is 0 if more batches follow. If ``reset`` is true, the peer must discard its old copy first.
         """
         interest = self._interest
-        self._begun = True
+        self._started = True
         reset = False
-        if self._all is None:
-            if self.told >= interest.oldest:
-                self.told, changes = interest.since(self.told, limit)
-                return self.told, changes, False
+        if self._unsent_keys is None:
+            if self.sent_version >= interest.oldest:
+                self.sent_version, changes = interest.since(self.sent_version, limit)
+                return self.sent_version, changes, False
             # The peer knows nothing, or the journal does not go back far enough.
             reset = True
-            self.told = interest.version
-            self._all = list(interest.bits)
-        changes = interest.now(self._all[-limit:])
-        del self._all[-limit:]
-        if self._all:
+            self.sent_version = interest.version
+            self._unsent_keys = list(interest.bits)
+        changes = interest.now(self._unsent_keys[-limit:])
+        del self._unsent_keys[-limit:]
+        if self._unsent_keys:
             return 0, changes, reset
-        self._all = None
-        return self.told, changes, reset
+        self._unsent_keys = None
+        return self.sent_version, changes, reset

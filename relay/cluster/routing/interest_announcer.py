@@ -1,7 +1,7 @@
 """Announces this node's interest (its channels, users and procedures) to peers, and waits for their acknowledgements.
 
 Each change increments a version number. A caller can wait until every reachable peer has acknowledged that version. The
-wait lasts at most ``MessageOptions.told_s`` seconds.
+wait lasts at most ``MessageOptions.ack_wait_s`` seconds.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class InterestAnnouncer:
     def providers_changed(self, realm: str, procedure: str, providers: int, policy: str) -> None:
         """Record the number and policy of a procedure's local providers."""
         if self._interest.put((PROCEDURE, realm, procedure), value_of(providers, policy)):
-            self._peers.post.flush_later()
+            self._peers.batcher.flush_later()
 
     # --- acknowledgements -------------------------------------------------------------------------------------------
 
@@ -74,9 +74,9 @@ class InterestAnnouncer:
     def set(self, key: Key, bit: int, wanted: bool) -> None:
         """Set or clear a flag such as ``HERE`` for ``key``. Send any change at the end of this reactor iteration."""
         if self._interest.set(key, bit, wanted):
-            self._peers.post.flush_later()
+            self._peers.batcher.flush_later()
 
-    def when_told(self, function: Callable[[], object]) -> None:
+    def when_acked(self, function: Callable[[], object]) -> None:
         """Call ``function`` once all peers have acknowledged the current interest, or when the wait times out."""
         version = self._interest.version
         if self._peers.min_acked_version() >= version:
@@ -84,7 +84,7 @@ class InterestAnnouncer:
             return
         waiting = VersionWaiter(version, function)
         self._waiting.append(waiting)
-        self._wheel.add(waiting, self._peers.options.told_s)
+        self._wheel.add(waiting, self._peers.options.ack_wait_s)
 
     def expect(self, realm: str, user: str, function: Callable[[Callable[[], None]], object]) -> None:
         """Announce ``user`` to the peers in advance, before a new session of that user starts.
@@ -105,9 +105,9 @@ class InterestAnnouncer:
                 del self._expected[key]
                 self.set(key, HERE, key in self._users)
 
-        self.when_told(begin)
+        self.when_acked(begin)
 
-    def heard(self) -> None:
+    def check_acks(self) -> None:
         """Run each waiting callback once all reachable peers have acknowledged its version."""
         waiting = self._waiting
         if not waiting:

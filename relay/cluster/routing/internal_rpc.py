@@ -62,7 +62,7 @@ class InternalRpc:
 
     Args:
         node_of: Converts a ``who`` to that process's node number on the links.
-        who_is: Converts a node number to a ``who``. It returns a negative number for a process that does not use this
+        process_id: Converts a node number to a ``who``. It returns a negative number for a process that does not use this
             RPC channel.
         ops: The record types of requests and responses.
         early: Whether to buffer records for a process that has no link yet. If False, requests to it fail at once.
@@ -74,9 +74,9 @@ class InternalRpc:
         ops: tuple[int, int] = (WORK, WORKED), early: bool = True,
     ) -> None:  # fmt: skip
         self.node_of = node_of
-        self.who_is = who_is
+        self.process_id = who_is
         self._peers = exchange.peers
-        self._own = who_is(exchange.delivery.node)
+        self._local_id = who_is(exchange.delivery.node)
         self._request_op, self._response_op = ops
         self._buffers_early = early
         self._handlers: dict[str, tuple[msgspec.msgpack.Decoder[Any], Handler]] = {}
@@ -93,7 +93,7 @@ class InternalRpc:
     def request(self, who: int, what: str, content: object, result_type: Any, done: Done) -> int:
         """Send a request, possibly to this process, and return its number. ``done`` gets the result or an error."""
         number = self._pending.next_number()
-        if who == self._own:
+        if who == self._local_id:
             self._pending[number] = _RpcRequest(who, result_type, done)
             self._handle(who, what, lambda decoder: content, partial(self._finish, number))
         elif self._send(who, numbered_record(self._request_op, number, (what, content))):
@@ -109,20 +109,20 @@ class InternalRpc:
     def notify_all(self, count: int, what: str, content: object) -> None:
         """Notify the other workers, without waiting for responses. ``count`` is the total number of workers."""
         for worker in range(count):
-            if worker != self._own:
+            if worker != self._local_id:
                 self.notify(worker, what, content)
 
-    def give_up(self, number: int) -> None:
+    def abandon(self, number: int) -> None:
         """Stop waiting for a response, and fail the request if it is still pending."""
         if number in self._pending:
             self._finish(number, None, self._unavailable("unknown"))
 
-    def lost(self, who: int) -> None:
+    def process_lost(self, who: int) -> None:
         """Fail the pending requests to a lost process, which may have executed them."""
         for request in self._pending.pop_lost(who):
             request.done(None, self._unavailable("unknown"))
 
-    def back(self, who: int) -> None:
+    def process_ready(self, who: int) -> None:
         """Send the records that were buffered for a process that is now linked."""
         for record in self._early.pop(who, ()):
             self._send(who, record)
@@ -141,8 +141,8 @@ class InternalRpc:
         """Send or buffer a record. Return False if it was dropped."""
         peers = self._peers
         peer = peers.by_node.get(self.node_of(who))
-        if peer is not None and peer.known.bit & peers.usable:
-            peers.post.send(peer, record)
+        if peer is not None and peer.interest.bit & peers.usable:
+            peers.batcher.send(peer, record)
         elif self._buffers_early and len(self._early.setdefault(who, [])) < EARLY_MAX:
             self._early[who].append(record)
         else:
@@ -151,7 +151,7 @@ class InternalRpc:
 
     def _request_received(self, node: int, number: int, content: memoryview) -> None:
         what, packed = _decode(_REQUEST, content)
-        who = self.who_is(node)
+        who = self.process_id(node)
 
         def answer(result: Any, error: RelayError | None) -> None:
             if number:
@@ -175,7 +175,7 @@ class InternalRpc:
         request = self._pending.get(number)
         if request is not None:
             error = None if row is None else error_of(row)
-            # Decode first: if that fails, the link is closed and the request must still be there for ``lost``.
+            # Decode first: if that fails, the link is closed and the request must still be there for ``process_lost``.
             result = _decode(_decoder(request.result_type), packed) if error is None else None
             del self._pending[number]
             request.done(result, error)

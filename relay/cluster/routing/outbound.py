@@ -19,7 +19,7 @@ from zope.interface import implementer
 from relay import errors
 from relay.cluster.routing.backpressure import PeerBackpressure
 from relay.cluster.routing.codec import ASK, EVENT, PULL, TARGETED, encode, message_record, numbered_record
-from relay.cluster.routing.device_claims import DeviceClaims, Over
+from relay.cluster.routing.device_claims import DeviceClaims, FinishClaim
 from relay.cluster.routing.directory import InterestDirectory
 from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, SESSION, WATCHED
 from relay.cluster.routing.interest_announcer import InterestAnnouncer
@@ -65,7 +65,7 @@ class RemoteNodes:
         self.node = node
         self.members = mirror.members
         self.was_paused = peers.was_paused
-        self.when_told = announcements.when_told
+        self.when_told = announcements.when_acked
         self.meeting = StartupSync(
             peers, wheel.clock, partial(self.tell, "-", Target(internode.ARRIVED), NOTHING, None)
         )
@@ -76,15 +76,15 @@ class RemoteNodes:
         self.prevails = self.providers.prevails
         self.claims = DeviceClaims(
             node, lambda realm, target, done: self.tell(realm, target, NOTHING, None, done), wheel,
-            peers.options.told_s,
+            peers.options.ack_wait_s,
         )  # fmt: skip
-        self.calls = RemoteCalls(here, peers.post, self.providers.in_flight)
+        self.calls = RemoteCalls(here, peers.batcher, self.providers.in_flight)
         self.queries = PendingQueries(wheel, peers.options.answer_s)
         self.comparisons = PresenceResync(peers, self.queries, mirror)
-        self.others = partial(_others, peers, self.comparisons)
-        self.backpressure = PeerBackpressure(peers.post, peers.options.queue_bytes_max, wheel)
+        self.others = partial(_describe_peers, peers, self.comparisons)
+        self.backpressure = PeerBackpressure(peers.batcher, peers.options.queue_bytes_max, wheel)
         self._peers = peers
-        self._batcher = peers.post
+        self._batcher = peers.batcher
         self._announcements = announcements
         self._directory = directory
         self._presence = mirror
@@ -95,7 +95,7 @@ class RemoteNodes:
 
     def publish(self, realm: str, event: Message, sender: Any, done: Done | None, mark: str = "") -> int:
         """Send ``event`` to the nodes with subscribers of its channel, and return how many nodes there are."""
-        table = self._directory.places.get(realm)
+        table = self._directory.realms.get(realm)
         if table is None:
             return 0
         nodes = table.members.find(event.name) & self._peers.usable
@@ -123,7 +123,7 @@ class RemoteNodes:
 
         The result maps each subscription to the nodes that have subscribers, each given as a one-bit mask.
         """
-        table = self._directory.places.get(realm)
+        table = self._directory.realms.get(realm)
         found: dict[str, tuple[int, ...]] = {}
         for group, bit in () if table is None else table.groups.match(name):
             if bit & self._peers.usable:
@@ -141,7 +141,7 @@ class RemoteNodes:
         elif target.what in internode.TO_NODES or target.node:
             nodes &= target.node
         elif target.what == internode.CHOSEN:
-            table = self._directory.places.get(realm)
+            table = self._directory.realms.get(realm)
             nodes &= 0 if table is None else table.members.find(target.name)
         return nodes
 
@@ -154,7 +154,7 @@ class RemoteNodes:
         record = message_record(name, message, target, number, op)
         if done is not None:
             self.queries.begin(number, nodes, lambda found: done(_tally(found)))
-        recipients = self._peers.of(nodes)
+        recipients = self._peers.in_mask(nodes)
         for each in recipients:
             # Fast path: a peer with an empty queue needs no backpressure check.
             if len(record) < each.frame_bytes_max and (
@@ -182,9 +182,9 @@ class RemoteNodes:
         """
         if push:
             error = errors.Unavailable(f"node {peer.node} cannot accept more messages now; try again later")
-            self.queries.answered(peer.known.bit, number, error)
+            self.queries.answer_received(peer.interest.bit, number, error)
         else:
-            self.queries.counted(peer.known.bit, number, 0, 0)
+            self.queries.counts_received(peer.interest.bit, number, 0, 0)
 
     # --- calls ----------------------------------------------------------------------------------------------------
 
@@ -195,7 +195,7 @@ class RemoteNodes:
 
         ``on_reply`` is called with each reply, or with None if the node is lost.
         """
-        (peer,) = self._peers.of(node & -node)
+        (peer,) = self._peers.in_mask(node & -node)
         if peer.busy:
             self.backpressure.has_room(peer, message, b"", sender)  # only pauses the sender; calls are never dropped
         key = self.providers.key_of(realm, target.name)
@@ -232,7 +232,7 @@ class RemoteNodes:
 
         ``plan``, ``fields`` and ``is_only`` are stored unchanged in the result, for use by the C fast path.
         """
-        (peer,) = self._peers.of(node)
+        (peer,) = self._peers.in_mask(node)
         load = node, self.providers.key_of(realm, target.name)
         send = partial(self._send_calls, peer, load, sender)
         return CallRoute(
@@ -250,7 +250,7 @@ class RemoteNodes:
         return number
 
     def _route(self, op: int, realm: str, target: bytes, nodes: int) -> LinkRoute:
-        peers = self._peers.of(nodes)
+        peers = self._peers.in_mask(nodes)
         if len(peers) == 1:
             space, send = self.backpressure.space(peers[0]), partial(self._batcher.send, peers[0])
         else:
@@ -278,7 +278,7 @@ class RemoteNodes:
         nodes = self._peers.usable
         if question.what == internode.MEMBERS:
             nodes &= self._directory.occupied(question.realm, question.name)
-        known = self._presence.others(question.realm, question.name, nodes) if question.watch else {}
+        known = self._presence.cached_members(question.realm, question.name, nodes) if question.watch else {}
         if not nodes:
             if known:
                 # Read the members only when the list is built, because their node may be removed before then.
@@ -286,16 +286,16 @@ class RemoteNodes:
             return len(known)
         number = self.queries.next_number()
         if question.what == internode.MEMBERS:
-            self._ask_members(number, nodes, question, done)
+            self._query_members(number, nodes, question, done)
         else:
             self.queries.begin(number, nodes, lambda found: done(lambda: list(found.answers.values()), found.unsure))
         record = numbered_record(ASK, number, question)
-        recipients = self._peers.of(nodes)
+        recipients = self._peers.in_mask(nodes)
         for each in recipients:
             self._batcher.send(each, record)
         return len(recipients)
 
-    def _ask_members(
+    def _query_members(
         self,
         number: int,
         nodes: int,
@@ -305,10 +305,10 @@ class RemoteNodes:
         mirror, realm, name = self._presence, question.realm, question.name
 
         def heard(bit: int, answer: Any) -> None:
-            mirror.listed(bit, realm, name, answer)
+            mirror.replace_members(bit, realm, name, answer)
 
         def answers(found: PendingQuery) -> Sequence[Any]:
-            known = mirror.others(realm, name, sum(found.answers)) if question.watch else {}
+            known = mirror.cached_members(realm, name, sum(found.answers)) if question.watch else {}
             return [*known.values(), *(mirror.now(bit, realm, name, each) for bit, each in found.answers.items())]
 
         def answered(found: PendingQuery) -> None:
@@ -326,14 +326,14 @@ class RemoteNodes:
 
     def knows(self, what: str) -> bool:
         """Return whether all reachable peers support the feature ``what``."""
-        others = self._peers.of(self._peers.usable)
-        return all(each.about is not None and what in each.about.knows for each in others)
+        others = self._peers.in_mask(self._peers.usable)
+        return all(each.info is not None and what in each.info.knows for each in others)
 
     def crowded(self, node: int) -> bool:
         """Return whether the queue for ``node`` is more than half full, so that non-urgent sends should wait."""
         return any(
             self._batcher.waiting_bytes(each) * 2 > self._peers.options.queue_bytes_max
-            for each in self._peers.of(node)
+            for each in self._peers.in_mask(node)
         )
 
     def expect(
@@ -345,7 +345,7 @@ class RemoteNodes:
         calls ``function`` with an error if the session must not start, or with None.
         """
         announced: list[Callable[[], None]] = []
-        claimed: list[Over] = []
+        claimed: list[FinishClaim] = []
 
         def both() -> None:
             if announced and claimed:
@@ -358,7 +358,7 @@ class RemoteNodes:
             announced.append(over)
             both()
 
-        def had(over: Over) -> None:
+        def had(over: FinishClaim) -> None:
             claimed.append(over)
             both()
 
@@ -375,7 +375,7 @@ class RemoteNodes:
         self._announcements.set((CHANNEL, realm, name), WATCHED, watched)
         self._presence.watch(realm, name, watched)
         if watched and not is_pattern(name):
-            self.when_told(partial(self.comparisons.unheard, self._announcements.version, realm, name))
+            self.when_told(partial(self.comparisons.query_unacked, self._announcements.version, realm, name))
 
     def occupied(self, realm: str, name: str, occupied: bool) -> bool:
         """Announce that a channel got its first local member or lost its last.
@@ -391,19 +391,19 @@ class RemoteNodes:
 
         The task falls to the lowest-numbered node that has event reporting enabled.
         """
-        others = self._peers.of(self._peers.usable)
-        return not any(each.node < self.node and each.about is not None and each.about.reports for each in others)
+        others = self._peers.in_mask(self._peers.usable)
+        return not any(each.node < self.node and each.info is not None and each.info.reports for each in others)
 
 
-def _others(peers: PeerNodes, comparisons: PresenceResync) -> list[NodeInfo]:
+def _describe_peers(peers: PeerNodes, comparisons: PresenceResync) -> list[NodeInfo]:
     """Describe the peers that are connected or were recently lost."""
     return [
         NodeInfo(
-            each.node, each.known.bit & peers.usable, () if each.about is None else each.about.knows,
-            comparisons.waits_for(each.known.bit),
+            each.node, each.interest.bit & peers.usable, () if each.info is None else each.info.knows,
+            comparisons.waits_for(each.interest.bit),
         )
         for each in peers.all
-        if not each.forgotten
+        if not each.is_expired
     ]  # fmt: skip
 
 

@@ -2,7 +2,7 @@
 
 A peer is *usable* while messages can be sent to it. The names in capitals below are record types (see ``codec``).
 
-1. When a link comes up, this node introduces itself with ABOUT.
+1. When a link comes up, this node introduces itself with PEER_INFO.
 2. The peer replies with an INTEREST_ACK that has the flag BEGIN. The peer is now usable.
 3. This node sends its interest changes (HAVE) and its messages, in one frame per reactor iteration.
 4. If the link is lost, or nothing is received for ``silent_s``, the peer is *lost* and no longer usable. The peer's
@@ -26,19 +26,19 @@ from zope.interface import implementer
 
 from relay.cluster.routing.batcher import RecordBatcher
 from relay.cluster.routing.codec import (
-    ABOUT,
     BATCH,
     BATCH_BYTES_MAX,
     BEGIN,
     INTEREST_ACK,
     LANE,
+    PEER_INFO,
     InterestAck,
     PeerInfo,
     plain_record,
 )
 from relay.cluster.routing.directory import InterestDirectory, PeerInterest
 from relay.cluster.routing.interest import InterestCursor, LocalInterest
-from relay.cluster.routing.multihop.codec import PASSED_BYTES_MAX
+from relay.cluster.routing.multihop.codec import FORWARDED_HEADER_BYTES_MAX
 from relay.config.cluster import ClusterMessages
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
@@ -62,7 +62,7 @@ class MessageOptions:
 
     queue_bytes_max: int = 8 << 20  # The most that may wait to be sent to one node.
     answer_s: float = 1.0  # A node that has not answered a query by then counts as unsure.
-    told_s: float = 0.2  # The longest that a reply waits for other nodes to acknowledge an interest change.
+    ack_wait_s: float = 0.2  # The longest that a reply waits for other nodes to acknowledge an interest change.
     silent_s: float = 5.0
     forget_s: float = 10.0
     frame_bytes_max: int = 4 << 20
@@ -71,10 +71,10 @@ class MessageOptions:
     @property
     def link_frame_bytes_max(self) -> int:
         """The maximum size of a frame on a link, including the header that multi-hop forwarding adds."""
-        return self.frame_bytes_max + PASSED_BYTES_MAX
+        return self.frame_bytes_max + FORWARDED_HEADER_BYTES_MAX
 
     @property
-    def room(self) -> int:
+    def send_buffer_bytes(self) -> int:
         """The size of a link's send buffer, in bytes.
 
         It is larger than ``queue_bytes_max``, so that interest changes and answers still fit when client messages have
@@ -83,12 +83,12 @@ class MessageOptions:
         return 2 * self.queue_bytes_max + self.frame_bytes_max
 
 
-def options_for(own: ClusterMessages, told_s: float, frame_bytes_max: int) -> MessageOptions:
+def options_for(own: ClusterMessages, ack_wait_s: float, frame_bytes_max: int) -> MessageOptions:
     """Build the options from the configuration. ``frame_bytes_max`` is the largest frame that a client may send."""
     return MessageOptions(
         queue_bytes_max=own.queue_bytes_max,
         answer_s=own.answer_timeout_s,
-        told_s=told_s,
+        ack_wait_s=ack_wait_s,
         members_max=own.members_max,
         frame_bytes_max=max(MessageOptions().frame_bytes_max, frame_bytes_max + FRAME_OVERHEAD),
     )
@@ -98,26 +98,47 @@ class PeerNode:
     """The state of one peer node."""
 
     __slots__ = (
-        "about", "acked_version", "away", "busy", "counts", "dropped", "frame_bytes_max", "fresh", "heard_at", "known",
-        "latest", "link", "lost_at", "node", "owes", "records", "sent", "silence", "size", "telling", "up",
+        "ack_due",
+        "acked_version",
+        "busy",
+        "counts",
+        "dropped",
+        "frame_bytes_max",
+        "fresh",
+        "info",
+        "interest",
+        "interest_cursor",
+        "last_received_at",
+        "latest",
+        "link",
+        "lost_at",
+        "node",
+        "records",
+        "sent",
+        "silence",
+        "size",
+        "up",
+        "was_unusable",
     )  # fmt: skip
 
     def __init__(self, node: int, bit: int) -> None:
         self.node = node
-        self.known = PeerInterest(bit)
+        self.interest = PeerInterest(bit)
         self.up = False  # The transport accepts frames for it.
         self.link = 0  # The number of links to it so far, including the current one.
-        self.about: PeerInfo | None = None  # Its introduction.
-        self.telling: InterestCursor | None = None  # Our interest as sent to it; None until it asks on this link.
+        self.info: PeerInfo | None = None  # Its introduction.
+        self.interest_cursor: InterestCursor | None = (
+            None  # Our interest as sent to it; None until it asks on this link.
+        )
         self.acked_version = 0  # The version of our interest that it has acknowledged.
-        self.heard_at = 0.0  # When its last frame arrived.
+        self.last_received_at = 0.0  # When its last frame arrived.
         self.silence = (0.0, 0.0)  # The start and end of the latest period of at least ``SILENCE_S`` without a frame.
         self.lost_at: float | None = None
         self.records: list[bytes] = []  # To be sent at the end of this reactor iteration.
         self.size = 0  # Bytes in ``records``.
         self.counts: list[tuple[int, int, int]] = []
-        self.owes = False  # We have yet to acknowledge its interest.
-        self.away = True  # It has been unusable, and the observer has not been notified of its return.
+        self.ack_due = False  # We have yet to acknowledge its interest.
+        self.was_unusable = True  # It has been unusable, and the observer has not been notified of its return.
         self.fresh = False  # It has sent its interest since the link came up.
         self.busy = False  # Data for it is waiting in the transport.
         # For each realm, target and key, the newest message that was held back by congestion.
@@ -127,9 +148,9 @@ class PeerNode:
         self.frame_bytes_max = BATCH_BYTES_MAX
 
     @property
-    def forgotten(self) -> bool:
+    def is_expired(self) -> bool:
         """Whether the node is lost and all of its interest has been removed."""
-        return not (self.up or self.lost_at is None or self.known.boot or self.known.bits or self.known.stale)
+        return not (self.up or self.lost_at is None or self.interest.boot or self.interest.bits or self.interest.stale)
 
     @property
     def sent_after(self) -> float:
@@ -140,12 +161,12 @@ class PeerNode:
         began.
         """
         began, ended = self.silence
-        return began if self.heard_at - ended < SILENCE_S else self.heard_at
+        return began if self.last_received_at - ended < SILENCE_S else self.last_received_at
 
     @property
-    def known_so_far(self) -> InterestAck:
+    def interest_ack(self) -> InterestAck:
         """An acknowledgement of all the interest changes that this node has received from the peer."""
-        return InterestAck(self.known.boot, self.known.version, 0 if self.about is None else self.about.link)
+        return InterestAck(self.interest.boot, self.interest.version, 0 if self.info is None else self.info.link)
 
 
 OnBatch = Callable[[PeerNode, bytes], object]
@@ -154,19 +175,19 @@ OnBatch = Callable[[PeerNode, bytes], object]
 class PeerObserver(Protocol):
     """The interface of an object that is notified when the state of a peer node changes."""
 
-    def told(self) -> None:
+    def interest_acked(self) -> None:
         """Called when a peer may have acknowledged more of this node's interest changes."""
 
     def usable(self, peer: PeerNode) -> None:
         """Called when it becomes possible to send messages to a peer."""
 
-    def gone(self, peer: PeerNode) -> None:
+    def peer_lost(self, peer: PeerNode) -> None:
         """Called when messages can no longer be sent to a peer."""
 
-    def back(self, peer: PeerNode) -> None:
+    def peer_ready(self, peer: PeerNode) -> None:
         """Called when a new or returning peer has become usable and has sent its interest."""
 
-    def forgotten(self, peer: PeerNode) -> None:
+    def peer_expired(self, peer: PeerNode) -> None:
         """Called when a peer has restarted, or has been lost for longer than ``forget_s``."""
 
 
@@ -194,12 +215,12 @@ class PeerNodes:
         self._on_batch: OnBatch = lambda peer, frame: None
         self._observer = observer
         self.options = options
-        self.post = RecordBatcher(self.all, transport, interest, clock, at_turn_end, options.queue_bytes_max)
+        self.batcher = RecordBatcher(self.all, transport, interest, clock, at_turn_end, options.queue_bytes_max)
         self._transport = transport
         self._interest = interest
         self._directory = directory
         self._clock = clock
-        self._about = about
+        self._local_info = about
         self.by_node: dict[int, PeerNode] = {}
         """The entries of ``all``, by node number."""
         self._sets: dict[int, tuple[PeerNode, ...]] = {}
@@ -220,13 +241,13 @@ class PeerNodes:
         if self._checks.running:
             self._checks.stop()
 
-    def of(self, nodes: int) -> tuple[PeerNode, ...]:
+    def in_mask(self, nodes: int) -> tuple[PeerNode, ...]:
         """Return the peers in the bitmask ``nodes``."""
         found = self._sets.get(nodes)
         if found is None:
             if len(self._sets) >= CACHED_SETS_MAX:
                 self._sets.clear()
-            found = self._sets[nodes] = tuple(each for each in self.all if each.known.bit & nodes)
+            found = self._sets[nodes] = tuple(each for each in self.all if each.interest.bit & nodes)
         return found
 
     def owner(self, session: str) -> int:
@@ -236,8 +257,8 @@ class PeerNodes:
         """
         prefix = session.rpartition("-")[0]
         for each in self.all:
-            if prefix and each.about is not None and each.about.prefix == prefix:
-                return each.known.bit & self.usable
+            if prefix and each.info is not None and each.info.prefix == prefix:
+                return each.interest.bit & self.usable
         return 0
 
     def was_paused(self) -> bool:
@@ -248,13 +269,13 @@ class PeerNodes:
         now = self._clock.seconds()
         return now - self._checked_at > CHECK_INTERVAL_S + PAUSE_S or now < self._woke_at + AFTER_PAUSE_S
 
-    def forget_pauses(self) -> None:
+    def reset_pauses(self) -> None:
         """Make ``was_paused`` ignore any suspension that happened before this call."""
         self._checked_at, self._woke_at = math.inf, -math.inf
 
     def min_acked_version(self) -> int:
         """Return the version of this node's interest that every usable peer has acknowledged."""
-        return min((each.acked_version for each in self.of(self.usable)), default=self._interest.version)
+        return min((each.acked_version for each in self.in_mask(self.usable)), default=self._interest.version)
 
     # --- IRaftReceiver --------------------------------------------------------------------------------------------
 
@@ -266,15 +287,15 @@ class PeerNodes:
         peer.fresh = False
         peer.records.clear()
         peer.size = 0
-        self.post.send(peer, plain_record(ABOUT, self._about(peer.link)))
-        if peer.about is not None:
-            self.info_received(peer, peer.about)
+        self.batcher.send(peer, plain_record(PEER_INFO, self._local_info(peer.link)))
+        if peer.info is not None:
+            self.info_received(peer, peer.info)
 
     def unlinked(self, node: int) -> None:
         """Handle the loss of the link to ``node``."""
         peer = self._get(node)
         peer.up = False
-        peer.telling = None
+        peer.interest_cursor = None
         peer.acked_version = 0
         self._lose(peer)
 
@@ -290,10 +311,10 @@ class PeerNodes:
         if frame[0] != BATCH:
             raise RemoteProtocolError(f"a frame of kind {frame[0]} on a link for messages")
         peer = self._get(node)
-        before, peer.heard_at = peer.heard_at, self._clock.seconds()
-        if peer.heard_at - before >= SILENCE_S:
-            peer.silence = before, peer.heard_at
-        if peer.lost_at is not None and peer.telling is not None:
+        before, peer.last_received_at = peer.last_received_at, self._clock.seconds()
+        if peer.last_received_at - before >= SILENCE_S:
+            peer.silence = before, peer.last_received_at
+        if peer.lost_at is not None and peer.interest_cursor is not None:
             self._resume(peer)
         self._on_batch(peer, frame)
 
@@ -305,22 +326,22 @@ class PeerNodes:
         The reply names the version of the peer's interest that this node already has. The peer then sends only the
         changes made after that version.
         """
-        if peer.about is None or (about.boot, about.link) != (peer.about.boot, peer.about.link):
+        if peer.info is None or (about.boot, about.link) != (peer.info.boot, peer.info.link):
             # A new link means that the peer lost this node, even if our own link to it was fine. It has dropped our
             # requests, and whatever it sent while it had no link. Its INTEREST_ACK follows at once and makes it usable
             # again.
-            if self.usable & peer.known.bit:
+            if self.usable & peer.interest.bit:
                 self._lose(peer)
             peer.fresh = False
-        peer.about = about
+        peer.info = about
         peer.frame_bytes_max = max(about.frame_bytes_max, BATCH_BYTES_MAX)
-        known = peer.known
+        known = peer.interest
         if known.boot != about.boot:
             if known.boot:
-                self._observer.forgotten(peer)
-            known.boot, known.version, known.filling = about.boot, 0, False
+                self._observer.peer_expired(peer)
+            known.boot, known.version, known.syncing = about.boot, 0, False
         if peer.up:
-            self.post.send(peer, plain_record(INTEREST_ACK, peer.known_so_far, BEGIN))
+            self.batcher.send(peer, plain_record(INTEREST_ACK, peer.interest_ack, BEGIN))
 
     def ack_received(self, peer: PeerNode, ack: InterestAck, begin: bool) -> None:
         """Handle a peer's acknowledgement of this node's interest.
@@ -330,39 +351,39 @@ class PeerNodes:
         if not peer.up or ack.link != peer.link:
             return  # It refers to an earlier link.
         if begin:
-            peer.telling = InterestCursor(self._interest, ack.boot, ack.version)
-            peer.acked_version = peer.telling.told
+            peer.interest_cursor = InterestCursor(self._interest, ack.boot, ack.version)
+            peer.acked_version = peer.interest_cursor.sent_version
             peer.lost_at = None
-            self._use(peer)
-            self.post.flush_later()
-            if not peer.known.boot and peer.about is not None:
-                self.info_received(peer, peer.about)  # It was forgotten meanwhile, so ask for all of its interest.
-            self._report_if_back(peer)
+            self._mark_usable(peer)
+            self.batcher.flush_later()
+            if not peer.interest.boot and peer.info is not None:
+                self.info_received(peer, peer.info)  # It was forgotten meanwhile, so ask for all of its interest.
+            self._report_if_ready(peer)
         elif ack.boot == self._interest.boot:
             peer.acked_version = ack.version
-        self._observer.told()
+        self._observer.interest_acked()
 
     def interest_received(self, peer: PeerNode, version: int, changes: list[Any], reset: bool) -> None:
         """Apply changes to a peer's interest."""
-        known = peer.known
+        known = peer.interest
         if not known.boot:
             return  # It was forgotten again meanwhile. Nothing would remove these entries if it never came back.
-        if not (reset or known.version or known.filling):
+        if not (reset or known.version or known.syncing):
             return  # These changes apply to interest that we dropped. A full copy is on its way.
-        self._directory.take(known, version, changes, reset)
+        self._directory.apply_changes(known, version, changes, reset)
         if version:
-            peer.owes = True
-            self.post.flush_later()
+            peer.ack_due = True
+            self.batcher.flush_later()
             if known.stale:
                 self.sweep_later()
             peer.fresh = True
-            self._report_if_back(peer)
+            self._report_if_ready(peer)
 
-    def _report_if_back(self, peer: PeerNode) -> None:
+    def _report_if_ready(self, peer: PeerNode) -> None:
         """Report that a peer is back, once it is usable and its interest is known."""
-        if peer.away and peer.fresh and self.usable & peer.known.bit:
-            peer.away = False
-            self._observer.back(peer)
+        if peer.was_unusable and peer.fresh and self.usable & peer.interest.bit:
+            peer.was_unusable = False
+            self._observer.peer_ready(peer)
 
     # --- lost peers -----------------------------------------------------------------------------------------------
 
@@ -373,44 +394,44 @@ class PeerNodes:
             self._woke_at = now
         self._checked_at = now if self.all else math.inf
         options = self.options
-        reports = self._about(0).reports
+        reports = self._local_info(0).reports
         if reports != self._reports:
             self._reports = reports
             for each in self.all:
                 if each.up:
-                    self.post.send(each, plain_record(ABOUT, self._about(each.link)))
+                    self.batcher.send(each, plain_record(PEER_INFO, self._local_info(each.link)))
         for each in self.all:
             if each.up:
                 self._transport.send(each.node, LANE, ALIVE)
                 each.busy = self._transport.waiting_bytes(each.node, LANE) > 0
-            if each.known.bit & self.usable and now - each.heard_at > options.silent_s:
+            if each.interest.bit & self.usable and now - each.last_received_at > options.silent_s:
                 self._lose(each)
-            if each.lost_at is not None and now - each.lost_at > options.forget_s and each.known.boot:
-                self._directory.give_up(each.known)
+            if each.lost_at is not None and now - each.lost_at > options.forget_s and each.interest.boot:
+                self._directory.mark_stale(each.interest)
                 self.sweep_later()
-                self._observer.forgotten(each)
+                self._observer.peer_expired(each)
 
     def _resume(self, peer: PeerNode) -> None:
         """Resume using a peer that was only silent, while its links stayed up."""
         peer.lost_at = None
-        self._use(peer)
+        self._mark_usable(peer)
         peer.fresh = False
-        if peer.about is not None:
-            self.info_received(peer, peer.about)
+        if peer.info is not None:
+            self.info_received(peer, peer.info)
 
-    def _use(self, peer: PeerNode) -> None:
-        if not self.usable & peer.known.bit:
-            self.usable |= peer.known.bit
+    def _mark_usable(self, peer: PeerNode) -> None:
+        if not self.usable & peer.interest.bit:
+            self.usable |= peer.interest.bit
             self._observer.usable(peer)
 
     def _lose(self, peer: PeerNode) -> None:
         if peer.lost_at is None:
             peer.lost_at = self._clock.seconds()
-        if self.usable & peer.known.bit:
-            self.usable &= ~peer.known.bit
-            peer.away = True
-            self._observer.gone(peer)
-            self._observer.told()
+        if self.usable & peer.interest.bit:
+            self.usable &= ~peer.interest.bit
+            peer.was_unusable = True
+            self._observer.peer_lost(peer)
+            self._observer.interest_acked()
 
     def sweep_later(self) -> None:
         """Schedule the removal of stale interest from the directory, in short steps."""
@@ -421,7 +442,11 @@ class PeerNodes:
     def _sweep(self) -> None:
         self._sweep_scheduled = False
         # Skip peers that are about to resend all of their interest.
-        stale = [each.known for each in self.all if each.known.stale and (each.known.version or not each.known.boot)]
+        stale = [
+            each.interest
+            for each in self.all
+            if each.interest.stale and (each.interest.version or not each.interest.boot)
+        ]
         more = [self._directory.sweep(known) for known in stale]
         if any(more):
             self.sweep_later()
@@ -429,7 +454,7 @@ class PeerNodes:
     def _get(self, node: int) -> PeerNode:
         peer = self.by_node.get(node)
         if peer is None:
-            at = next((at for at, each in enumerate(self.all) if each.forgotten), len(self.all))
+            at = next((at for at, each in enumerate(self.all) if each.is_expired), len(self.all))
             if at < len(self.all):
                 del self.by_node[self.all[at].node]
             peer = self.by_node[node] = PeerNode(node, 1 << at)

@@ -41,22 +41,22 @@ class PresenceResync:
     def begin(self, nodes: int, realm: str, name: str) -> None:
         """Ask the reachable nodes in ``nodes`` for a channel's members. Do nothing if no local client watches it."""
         peers = self._peers
-        for each in peers.of(nodes & peers.usable) if self._presence.watches(realm, name) else ():
-            bit = each.known.bit
+        for each in peers.in_mask(nodes & peers.usable) if self._presence.watches(realm, name) else ():
+            bit = each.interest.bit
             names = self._open.setdefault(bit, {})
             again = names[realm, name] = (realm, name) in names
             if not again:
                 number = self._queries.next_number()
                 self._queries.begin(number, bit, partial(self._answered, bit, realm, name), expires=False)
                 asked = internode.PresenceQuery(internode.MEMBERS, realm, name, peers.options.members_max)
-                peers.post.send(each, numbered_record(ASK, number, asked))
+                peers.batcher.send(each, numbered_record(ASK, number, asked))
 
-    def unheard(self, version: int, realm: str, name: str) -> None:
+    def query_unacked(self, version: int, realm: str, name: str) -> None:
         """Query the nodes that have not yet acknowledged a watch, because they may not have reported joins.
 
         ``version`` is the number of the announcement in which this node told them about the watch.
         """
-        self.begin(sum(each.known.bit for each in self._peers.all if each.acked_version < version), realm, name)
+        self.begin(sum(each.interest.bit for each in self._peers.all if each.acked_version < version), realm, name)
 
     def _answered(self, bit: int, realm: str, name: str, found: PendingQuery) -> None:
         again = self._open[bit].pop((realm, name))

@@ -27,9 +27,9 @@ from relay.core.rpc.procedures import width
 from relay.wire import kinds
 from relay.wire.message import Message
 
-HERE: Final = 0
+LOCAL: Final = 0
 """The value that stands for this node, which has no bit of its own in a bitmask of nodes."""
-TURNS_KNOWN_MAX: Final = 10_000
+ROUND_ROBIN_MAX: Final = 10_000
 """The maximum number of procedures with round-robin state."""
 
 
@@ -59,37 +59,37 @@ class ProviderSelector:
         self._directory = directory
         self._peers = peers
         self._random = random
-        self._turns: dict[tuple[str, str], dict[int, int]] = {}
+        self._round_robin: dict[tuple[str, str], dict[int, int]] = {}
 
     def policy(self, realm: str, name: str) -> str:
         """Return the policy of a procedure's remote providers, or '' if there are none."""
-        table = self._directory.places.get(realm)
+        table = self._directory.realms.get(realm)
         there = {} if table is None else self._usable(table, name, 0)
         return policy_of(there) if there else ""
 
     def prevails(self, realm: str, name: str) -> bool:
         """Return whether a node with a higher number than this node provides the procedure whose key is ``name``."""
-        table = self._directory.places.get(realm)
+        table = self._directory.realms.get(realm)
         there = 0 if table is None else sum(self._usable(table, name, 0))
-        return any(each.node > self._node for each in self._peers.of(there))
+        return any(each.node > self._node for each in self._peers.in_mask(there))
 
     def key_of(self, realm: str, name: str) -> str:
         """Return the procedure key (the registered name or pattern) that ``in_flight`` uses for a call to ``name``."""
-        table = self._directory.places.get(realm)
+        table = self._directory.realms.get(realm)
         if table is None or not len(table.provider_patterns):
             return name
-        return self._best(table, name, 0)[0]
+        return self._best_match(table, name, 0)[0]
 
     def candidates(self, realm: str, name: str) -> int:
         """Return a bitmask of the other nodes that ``choose`` considers for a plain call.
 
         A plain call is one that has neither a label nor an ordering key.
         """
-        table = self._directory.places.get(realm)
+        table = self._directory.realms.get(realm)
         if table is None:
             return 0
         nodes = sum(table.providers.get(name, ())) & self._peers.usable  # fast path: a literal name
-        return nodes or (sum(self._best(table, name, 0)[1]) if table.providers else 0)
+        return nodes or (sum(self._best_match(table, name, 0)[1]) if table.providers else 0)
 
     def choose(self, realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: int) -> int:
         """Return the node to call, as a one-bit mask, or 0 to handle the call locally.
@@ -99,43 +99,43 @@ class ProviderSelector:
                 key, its weight and its number of calls in flight.
             passed: Bitmask of nodes to skip because they reported having no provider.
         """
-        table = self._directory.places.get(realm)
+        table = self._directory.realms.get(realm)
         if table is None or not table.providers:
-            return HERE
-        best, there = self._best(table, name, passed)
+            return LOCAL
+        best, there = self._best_match(table, name, passed)
         if not there or (own is not None and width(plain_key(own[0])) < width(best)):
-            return HERE
+            return LOCAL
         if message.fields is not None:
-            best = self._narrowed(table, best, own, message)
+            best = self._narrow_key(table, best, own, message)
             there = self._usable(table, best, passed)
             if not there:
-                return HERE
+                return LOCAL
         wanted = message.get(kinds.PROVIDER)
         if wanted is not None:
             return self._peers.owner(wanted) & sum(there)
         shares = {bit: value >> 8 for bit, value in there.items()}
         if own is not None and own[0] == best:
-            shares[HERE] = own[1]
+            shares[LOCAL] = own[1]
         policy = policy_of(there)
         if len(shares) == 1:
             return next(iter(shares))
         match policy:
             case "single":
-                return HERE if HERE in shares else next(iter(shares))
+                return LOCAL if LOCAL in shares else next(iter(shares))
             case "first":
                 return min(shares, key=lambda bit: shares[bit])
             case "last":
                 return max(shares, key=lambda bit: shares[bit])
             case "random":
-                return self._draw(shares)
+                return self._pick_weighted(shares)
             case "least_pending":
-                return self._least(plain_key(best), shares, 0 if own is None else own[2])
+                return self._pick_least_loaded(plain_key(best), shares, 0 if own is None else own[2])
             case "sticky":
-                return self._sticky(shares, message.get(kinds.ORDERING_KEY, ""))
+                return self._pick_sticky(shares, message.get(kinds.ORDERING_KEY, ""))
             case _:
                 return self._next((realm, best), shares)
 
-    def _narrowed(self, table: RealmDirectory, best: str, own: tuple[str, int, int] | None, message: Message) -> str:
+    def _narrow_key(self, table: RealmDirectory, best: str, own: tuple[str, int, int] | None, message: Message) -> str:
         """Return the variant of the procedure key ``best`` that matches the call's ordering key or label.
 
         ``relay.core.rpc.load_balancing.narrowed`` does the same for local providers.
@@ -147,7 +147,7 @@ class ProviderSelector:
                 return bound
         return best if label is None else variant(LABELLED, label, best)
 
-    def _best(self, table: RealmDirectory, name: str, passed: int) -> tuple[str, dict[int, int]]:
+    def _best_match(self, table: RealmDirectory, name: str, passed: int) -> tuple[str, dict[int, int]]:
         """Return the narrowest matching name or pattern that has remote providers, and their nodes."""
         there = self._usable(table, name, passed)
         if not there and len(table.provider_patterns):
@@ -164,7 +164,7 @@ class ProviderSelector:
 
     # --- policies -------------------------------------------------------------------------------------------------
 
-    def _draw(self, shares: dict[int, int]) -> int:
+    def _pick_weighted(self, shares: dict[int, int]) -> int:
         at = self._random() * sum(shares.values())
         for bit, share in shares.items():
             at -= share
@@ -172,9 +172,9 @@ class ProviderSelector:
                 return bit
         return next(iter(shares))
 
-    def _least(self, name: str, shares: dict[int, int], own: int) -> int:
-        first = self._draw(shares)
-        second = self._draw({bit: share for bit, share in shares.items() if bit != first})
+    def _pick_least_loaded(self, name: str, shares: dict[int, int], own: int) -> int:
+        first = self._pick_weighted(shares)
+        second = self._pick_weighted({bit: share for bit, share in shares.items() if bit != first})
 
         def load(bit: int) -> float:
             return (self.in_flight[bit, name] if bit else own) / max(shares[bit], 1)
@@ -183,20 +183,20 @@ class ProviderSelector:
 
     def _next(self, key: tuple[str, str], shares: dict[int, int]) -> int:
         """Choose by smooth weighted round robin, as is done among the providers of one node."""
-        if len(self._turns) >= TURNS_KNOWN_MAX:
-            self._turns.clear()
-        turns = self._turns.setdefault(key, {})
+        if len(self._round_robin) >= ROUND_ROBIN_MAX:
+            self._round_robin.clear()
+        turns = self._round_robin.setdefault(key, {})
         for bit, share in shares.items():
             turns[bit] = turns.get(bit, 0) + share
         best = max(shares, key=lambda bit: turns[bit])
         turns[best] -= sum(shares.values())
         return best
 
-    def _sticky(self, shares: dict[int, int], key: str) -> int:
+    def _pick_sticky(self, shares: dict[int, int], key: str) -> int:
         """Choose by weighted rendezvous hashing, so that every caller picks the same node."""
 
         def score(bit: int) -> float:
-            node = self._peers.of(bit)[0].node if bit else self._node
+            node = self._peers.in_mask(bit)[0].node if bit else self._node
             drawn = int.from_bytes(hashlib.blake2b(f"{node}\0{key}".encode(), digest_size=8).digest())
             return -max(shares[bit], 1) / math.log((drawn + 1) / (2**64 + 1))
 

@@ -58,12 +58,12 @@ class PendingQueries:
     """This node's unfinished queries. Each times out after about ``timeout_s`` seconds (within 20%).
 
     Attributes:
-        unsure: The total number of answers that never arrived.
+        unanswered: The total number of answers that never arrived.
         next_number: Returns the number for a new query.
     """
 
     def __init__(self, wheel: TimerWheel, timeout_s: float) -> None:
-        self.unsure = 0
+        self.unanswered = 0
         self._pending: RequestTable[PendingQuery] = RequestTable()
         self.next_number = self._pending.next_number
         self._wheel = wheel
@@ -92,7 +92,7 @@ class PendingQueries:
             self._sweeping = True
             self._wheel.after(self._sweep_s, self._sweep)
 
-    def counted(self, bit: int, number: int, addressed: int, reached: int) -> None:
+    def counts_received(self, bit: int, number: int, addressed: int, reached: int) -> None:
         """Record a node's answer: how many sessions the message addressed there, and how many it reached.
 
         ``bit`` identifies the node, as a one-bit mask.
@@ -103,7 +103,7 @@ class PendingQueries:
             query.reached += reached
             self._stop_waiting(number, query, bit)
 
-    def answered(self, bit: int, number: int, answer: Any) -> None:
+    def answer_received(self, bit: int, number: int, answer: Any) -> None:
         """Record a node's answer, which is a value or a ``RelayError``. ``bit`` identifies the node."""
         query = self._pending.get(number)
         if query is None or not query.waiting & bit:
@@ -127,7 +127,7 @@ class PendingQueries:
             self._finish(self._pending.pop(number))
 
     def _finish(self, query: PendingQuery) -> None:
-        self.unsure += query.unsure
+        self.unanswered += query.unsure
         query.done(query)
 
     def _sweep(self) -> None:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from relay.cluster.routing.codec import QUEUE_ASK, QUEUE_TELL, encode, message_record
+from relay.cluster.routing.codec import QUEUE_REPLY, QUEUE_REQUEST, encode, message_record
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.peers import PeerNode
 from relay.errors import RemoteProtocolError
@@ -38,7 +38,7 @@ BACKLOG_QUEUES: Final = 16
 With the default settings, the resulting limit is twice ``queue_limits.pending_bytes_max``.
 """
 NO_SESSION: Final = "-"
-RESET: Final = message_record(b"-", Message(kinds.UNCONSUME), NO_SESSION.encode(), 0, QUEUE_TELL)
+RESET: Final = message_record(b"-", Message(kinds.UNCONSUME), NO_SESSION.encode(), 0, QUEUE_REPLY)
 """A record that tells a peer that this node has dropped all of the peer's requests and consumers.
 
 Earlier releases ignore it.
@@ -63,7 +63,7 @@ class _Backlog:
 
 
 class QueueTransport:
-    """The queue transport of the node numbered ``node``. Call ``use`` before the first reactor iteration."""
+    """The queue transport of the node numbered ``node``. Call ``attach`` before the first reactor iteration."""
 
     _host: QueueLeader
     _clients: QueueProxy
@@ -75,7 +75,7 @@ class QueueTransport:
         self._peers = exchange.peers
         self._backlogs: dict[int, _Backlog] = {}
 
-    def use(self, host: QueueLeader, clients: QueueProxy, wheel: TimerWheel) -> None:
+    def attach(self, host: QueueLeader, clients: QueueProxy, wheel: TimerWheel) -> None:
         """Attach the objects that handle incoming queue records.
 
         ``host`` runs the queues that this node leads. ``clients`` makes queue requests on behalf of this node's
@@ -83,21 +83,21 @@ class QueueTransport:
         """
         self._host, self._clients, self._wheel = host, clients, wheel
         self._exchange.arrivals.share_queues(self._request_received, self._answer_received)
-        self._exchange.follow(self._node_lost, self._node_back)
+        self._exchange.follow(self._node_lost, self._node_ready)
 
     def ask(self, node: int, realm: str, ask: QueueRequest, message: Message) -> bool:
         """Send a local session's request to ``node``. Return False if it could not be sent."""
         if node == self._node:
             self._host.asked(node, realm, ask, message)
             return True
-        return self._send(node, message_record(realm.encode(), message, encode(ask), 0, QUEUE_ASK))
+        return self._send(node, message_record(realm.encode(), message, encode(ask), 0, QUEUE_REQUEST))
 
     def tell(self, node: int, session: str, message: Message) -> None:
         """Send an answer or a queue message to a session on ``node``."""
         if node == self._node:
             self._clients.told(node, session, message)
         else:
-            self._send(node, message_record(b"-", message, (session or NO_SESSION).encode(), 0, QUEUE_TELL))
+            self._send(node, message_record(b"-", message, (session or NO_SESSION).encode(), 0, QUEUE_REPLY))
 
     # --- sending --------------------------------------------------------------------------------------------------
 
@@ -108,7 +108,7 @@ class QueueTransport:
         backlog = self._backlogs.get(node)
         if backlog is None:
             if self._has_room(peer):  # fast path
-                self._peers.post.send(peer, record)
+                self._peers.batcher.send(peer, record)
                 return True
             backlog = self._backlogs[node] = _Backlog()
         if backlog.size > BACKLOG_QUEUES * self._peers.options.queue_bytes_max:
@@ -121,7 +121,7 @@ class QueueTransport:
 
     def _usable_peer(self, node: int) -> PeerNode | None:
         peer = self._peers.by_node.get(node)
-        return peer if peer is not None and peer.known.bit & self._peers.usable else None
+        return peer if peer is not None and peer.interest.bit & self._peers.usable else None
 
     def _has_room(self, peer: PeerNode) -> bool:
         """Return whether the link has space for a queue record.
@@ -129,7 +129,7 @@ class QueueTransport:
         Published events are dropped before they would fill the link beyond this limit, so they cannot starve queue
         traffic.
         """
-        return self._peers.post.waiting_bytes(peer) <= self._peers.options.queue_bytes_max
+        return self._peers.batcher.waiting_bytes(peer) <= self._peers.options.queue_bytes_max
 
     def _drain(self, node: int) -> None:
         peer, backlog = self._usable_peer(node), self._backlogs.get(node)
@@ -138,7 +138,7 @@ class QueueTransport:
         while backlog.records and self._has_room(peer):
             record = backlog.records.popleft()
             backlog.size -= len(record)
-            self._peers.post.send(peer, record)
+            self._peers.batcher.send(peer, record)
         if not backlog.records and not backlog.broken:
             del self._backlogs[node]
         elif not backlog.retry_scheduled:
@@ -179,6 +179,6 @@ class QueueTransport:
         self._clients.lost(node)
         self._host.lost(node)
 
-    def _node_back(self, node: int) -> None:
+    def _node_ready(self, node: int) -> None:
         self._drain(node)
         self._clients.look()

@@ -5,7 +5,7 @@
     calling node                                        providing node
     ``call`` ─────────────────────── PULL ────────────▶ ``call_received`` ─▶ the core
     ``reply_received`` ◀──────────── REPLY ──────────── with the flag ``more``, further replies follow
-    next part, or cancellation ───── FURTHER ─────────▶ ``further_received``
+    next part, or cancellation ───── CALL_PART ─────────▶ ``further_received``
 
 The calling node numbers each call. A call is pending until its last reply, an error, a cancellation or the loss of the
 other node. This module sets no deadlines. The local message router (the core) cancels a call that takes too long.
@@ -20,7 +20,7 @@ from collections import Counter
 from functools import partial
 
 from relay.cluster.routing.batcher import RecordBatcher
-from relay.cluster.routing.codec import FURTHER, NO_REALM, PULL, REPLY, message_record
+from relay.cluster.routing.codec import CALL_PART, NO_REALM, PULL, REPLY, message_record
 from relay.cluster.routing.peers import PeerNode
 from relay.core.hub import error_message
 from relay.errors import RelayError
@@ -41,8 +41,8 @@ class PeerLink(NodeLink):
         self, peer: PeerNode, batcher: RecordBatcher, source: MessageOrigin, outgoing: RequestTable[OutgoingCall],
         in_flight: Counter[LoadKey],
     ) -> None:  # fmt: skip
-        replies = LinkRoute(REPLY, NO_REALM, b"", peer.known.bit, ANY_SIZE, partial(batcher.send, peer))
-        super().__init__(peer.known.bit, outgoing, in_flight, replies)
+        replies = LinkRoute(REPLY, NO_REALM, b"", peer.interest.bit, ANY_SIZE, partial(batcher.send, peer))
+        super().__init__(peer.interest.bit, outgoing, in_flight, replies)
         self.peer = peer
         self._batcher = batcher
         self._source = source
@@ -52,7 +52,7 @@ class PeerLink(NodeLink):
         if part is None:
             _end(self.outgoing.pop(call.number))
             part = Message(kinds.CANCEL)
-        self._batcher.send(self.peer, message_record(NO_REALM, part, b"", call.number, FURTHER))
+        self._batcher.send(self.peer, message_record(NO_REALM, part, b"", call.number, CALL_PART))
 
     def send_reply(self, number: int, reply: Message) -> None:
         """Send a reply or error for an incoming call."""
@@ -93,7 +93,7 @@ class RemoteCalls:
 
     def link_to(self, peer: PeerNode) -> PeerLink:
         """Return the link object of ``peer``."""
-        link = self._links.get(peer.known.bit)
+        link = self._links.get(peer.interest.bit)
         if link is None or link.peer is not peer:  # a new peer can reuse the bit of a forgotten one
             link = PeerLink(peer, self._batcher, self._local.source, self._outgoing, self._in_flight)
             self._links[link.node] = link
@@ -123,7 +123,7 @@ class RemoteCalls:
     def reply_received(self, peer: PeerNode, number: int, reply: Message) -> None:
         """Pass a reply to its caller, unless the call has ended or went to a different node."""
         call = self._outgoing.get(number)
-        if call is None or call.node != peer.known.bit:
+        if call is None or call.node != peer.interest.bit:
             return
         if reply.kind != kinds.REPLY or not reply.flags & kinds.MORE:
             _end(self._outgoing.pop(number))(reply)
@@ -145,7 +145,7 @@ class RemoteCalls:
         if number in link.incoming:  # Otherwise it has been answered already.
             link.incoming[number] = further
 
-    def further_received(self, peer: PeerNode, number: int, message: Message) -> None:
+    def part_received(self, peer: PeerNode, number: int, message: Message) -> None:
         """Handle the next part of a call, or its cancellation. Both are ignored once the call has been answered."""
         incoming = self.link_to(peer).incoming
         further = incoming.get(number)

@@ -32,7 +32,7 @@ Row = tuple[str, str, bytes, int, Retention, int, str, int, bool, int]
 """The wire form of a ``HistoryAppend``."""
 Stored = tuple[int, str, bool, Error | None]
 """The result of one append: offset, epoch, whether it was a duplicate, and the error."""
-Told = tuple[str, str, str, Publication]
+StoredPublication = tuple[str, str, str, Publication]
 """A stored publication as it is sent to other workers: (realm, channel, epoch, publication)."""
 
 
@@ -83,12 +83,12 @@ class RemoteHistory:
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
-        pieces = list(pieces_of(batch))
+        pieces = list(split_batch(batch))
         left = len(pieces)
 
         def stored(piece: Sequence[HistoryAppend], found: list[Stored] | None, error: RelayError | None) -> None:
             nonlocal left
-            take_stored(piece, found, error)
+            record_results(piece, found, error)
             left -= 1
             if not left:
                 done(batch)
@@ -106,7 +106,7 @@ class RemoteHistory:
         self._work.request(0, f"{self._kind} purge", (realm, channel), None, lambda _, error: done(error))
 
 
-def pieces_of(batch: Sequence[HistoryAppend]) -> Iterable[Sequence[HistoryAppend]]:
+def split_batch(batch: Sequence[HistoryAppend]) -> Iterable[Sequence[HistoryAppend]]:
     """Split ``batch`` into pieces that each fit in one request."""
     start = size = 0
     for at, each in enumerate(batch):
@@ -128,7 +128,7 @@ def rows_of(piece: Sequence[HistoryAppend]) -> list[Row]:
     ]  # fmt: skip
 
 
-def take_stored(piece: Sequence[HistoryAppend], found: list[Stored] | None, error: RelayError | None) -> None:
+def record_results(piece: Sequence[HistoryAppend], found: list[Stored] | None, error: RelayError | None) -> None:
     """Record the outcome of a request in each ``HistoryAppend`` of ``piece``.
 
     ``found`` holds one result for each append. If it is None, the whole request failed with ``error``.
@@ -164,7 +164,7 @@ class HistoryServer:
     ) -> None:
         self._store = store
         self._fan_out = fan_out
-        self._when_known = when_known
+        self._when_synced = when_known
         self.read = store.read
         self.purge = store.purge
 
@@ -178,11 +178,11 @@ class HistoryServer:
 
     def serve(self, kind: str, work: InternalRpc) -> None:
         """Register the RPC handlers through which other workers use this history."""
-        work.register(f"{kind} append", list[Row], self.far_append)
-        work.register(f"{kind} read", tuple[int, HistoryQuery], self.far_read)
-        work.register(f"{kind} purge", tuple[str, str], self.far_purge)
+        work.register(f"{kind} append", list[Row], self.handle_append)
+        work.register(f"{kind} read", tuple[int, HistoryQuery], self.handle_read)
+        work.register(f"{kind} purge", tuple[str, str], self.handle_purge)
 
-    def far_append(self, who: int, rows: list[Row], answer: Answer) -> None:
+    def handle_append(self, who: int, rows: list[Row], answer: Answer) -> None:
         """Handle an append request from another process."""
 
         def done(batch: Sequence[HistoryAppend]) -> None:
@@ -190,7 +190,7 @@ class HistoryServer:
 
         self.append([HistoryAppend(*row[:8], retained=row[8], digest=row[9]) for row in rows], done)
 
-    def far_read(self, who: int, wanted: tuple[int, HistoryQuery], answer: Answer) -> None:
+    def handle_read(self, who: int, wanted: tuple[int, HistoryQuery], answer: Answer) -> None:
         """Handle a read request from another process.
 
         The read waits until the subscription changes that the requester made before it have arrived.
@@ -203,8 +203,8 @@ class HistoryServer:
             answer((*row, True) if page.stale else row, None)
 
         part = msgspec.structs.replace(part, bytes_max=min(part.bytes_max or READ_BYTES_MAX, READ_BYTES_MAX))
-        self._when_known(who, version, lambda: self._store.read(part, found))
+        self._when_synced(who, version, lambda: self._store.read(part, found))
 
-    def far_purge(self, who: int, names: tuple[str, str], answer: Answer) -> None:
+    def handle_purge(self, who: int, names: tuple[str, str], answer: Answer) -> None:
         """Handle a purge request from another process."""
         self._store.purge(*names, lambda error: answer(None, error))

@@ -2,7 +2,7 @@
 
 A dict copies all of its entries when it grows, which takes 4 ms at 87,000 keys. If several dicts are given the same
 keys, they all grow at the same moment, and their pauses add up. ``ShardedBitmaskDict`` therefore splits a large table
-into ``PARTS`` smaller dicts (shards), which grow at different times. A small table is kept in a single dict, in
+into ``SHARDS`` smaller dicts (shards), which grow at different times. A small table is kept in a single dict, in
 insertion order.
 """
 
@@ -12,9 +12,9 @@ from collections.abc import Hashable, Iterator
 from itertools import chain
 from typing import Final, Generic, TypeVar
 
-WHOLE_MAX: Final = 1024
+UNSHARDED_MAX: Final = 1024
 """The size above which a table is split. Splitting this many keys takes 0.2 ms."""
-PARTS: Final = 31
+SHARDS: Final = 31
 """The number of shards.
 
 A dict looks keys up by the low bits of their hashes. The number is prime so that the keys in one shard do not all have
@@ -27,10 +27,10 @@ K = TypeVar("K", bound=Hashable)
 class ShardedBitmaskDict(Generic[K]):
     """Maps keys to non-zero bitmasks. It compares equal to a dict with the same items."""
 
-    __slots__ = ("_parts", "_size")
+    __slots__ = ("_shards", "_size")
 
     def __init__(self) -> None:
-        self._parts: list[dict[K, int]] = [{}]
+        self._shards: list[dict[K, int]] = [{}]
         self._size = 0
 
     def __len__(self) -> int:
@@ -47,7 +47,7 @@ class ShardedBitmaskDict(Generic[K]):
 
     def get(self, key: K) -> int:
         """Return the bits of ``key``, or 0 if it is absent."""
-        parts = self._parts
+        parts = self._shards
         return parts[hash(key) % len(parts)].get(key, 0)
 
     def put(self, key: K, bits: int, of: int = -1) -> int:
@@ -55,7 +55,7 @@ class ShardedBitmaskDict(Generic[K]):
 
         The bits in the mask ``of`` (by default, all bits) are cleared, and then ``bits`` are set.
         """
-        parts = self._parts
+        parts = self._shards
         part = parts[hash(key) % len(parts)]
         before = part.get(key, 0)
         after = before & ~of | bits
@@ -63,8 +63,8 @@ class ShardedBitmaskDict(Generic[K]):
             part[key] = after
             if not before:
                 self._size += 1
-                if self._size > WHOLE_MAX and len(parts) == 1:
-                    self._part()
+                if self._size > UNSHARDED_MAX and len(parts) == 1:
+                    self._split()
         elif before:
             del part[key]
             self._size -= 1
@@ -72,20 +72,20 @@ class ShardedBitmaskDict(Generic[K]):
 
     def pop(self) -> K:
         """Remove and return an arbitrary key. The table must not be empty."""
-        key, _ = next(filter(None, self._parts)).popitem()
+        key, _ = next(filter(None, self._shards)).popitem()
         self._size -= 1
         return key
 
     def items(self) -> Iterator[tuple[K, int]]:
-        return chain.from_iterable(part.items() for part in self._parts)
+        return chain.from_iterable(part.items() for part in self._shards)
 
     def copy(self) -> ShardedBitmaskDict[K]:
         other: ShardedBitmaskDict[K] = ShardedBitmaskDict()
-        other._parts, other._size = [part.copy() for part in self._parts], self._size
+        other._shards, other._size = [part.copy() for part in self._shards], self._size
         return other
 
-    def _part(self) -> None:
-        (whole,) = self._parts
-        parts = self._parts = [{} for _ in range(PARTS)]
+    def _split(self) -> None:
+        (whole,) = self._shards
+        parts = self._shards = [{} for _ in range(SHARDS)]
         for key, bits in whole.items():
-            parts[hash(key) % PARTS][key] = bits
+            parts[hash(key) % SHARDS][key] = bits

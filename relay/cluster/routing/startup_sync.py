@@ -23,7 +23,7 @@ from relay.wire.internode import Done
 
 log = Logger(namespace="relay.cluster.messages.meeting")
 
-LOOK_S: Final = 0.01
+POLL_S: Final = 0.01
 LATE_S: Final = 0.1
 """The maximum number of seconds that the interval between two polls can add to the measured waiting time.
 
@@ -49,9 +49,9 @@ class StartupSync:
         self.over = True
         self._peers = peers
         self._clock = clock
-        self._ask = ask
-        self._asked = False
-        self._looked_s = self._waited_s = self._silent_s = 0.0
+        self._send_barrier = ask
+        self._barrier_sent = False
+        self._polled_at_s = self._waited_s = self._silent_s = 0.0
         self._waiting: list[Callable[[], object]] = []
         self._next: IDelayedCall | None = None
 
@@ -61,8 +61,8 @@ class StartupSync:
         The wait also ends once the missing nodes have been silent for ``within_s`` seconds.
         """
         self.over = False
-        self._looked_s = self._clock.seconds()
-        self._look(expected, within_s)
+        self._polled_at_s = self._clock.seconds()
+        self._poll(expected, within_s)
 
     def after(self, function: Callable[[], object]) -> None:
         """Call ``function`` when the wait ends. Use this only while ``over`` is False."""
@@ -73,11 +73,11 @@ class StartupSync:
         if self._next is not None and self._next.active():
             self._next.cancel()
 
-    def _look(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
+    def _poll(self, expected: Callable[[], Iterable[int]], within_s: float) -> None:
         known, now_s = self._peers.by_node, self._clock.seconds()
-        missing = [node for node in expected() if node not in known or known[node].away]
-        heard = any(node in known and known[node].heard_at >= self._looked_s for node in missing)
-        step_s, self._looked_s = min(now_s - self._looked_s, LATE_S), now_s
+        missing = [node for node in expected() if node not in known or known[node].was_unusable]
+        heard = any(node in known and known[node].last_received_at >= self._polled_at_s for node in missing)
+        step_s, self._polled_at_s = min(now_s - self._polled_at_s, LATE_S), now_s
         self._waited_s += step_s
         self._silent_s = 0.0 if heard else self._silent_s + step_s
         if self._silent_s >= within_s or self._waited_s >= within_s * SLOW_TIMES:
@@ -88,16 +88,16 @@ class StartupSync:
                 )
             self._end()
             return
-        self._next = self._clock.callLater(LOOK_S, self._look, expected, within_s)
-        if not missing and not self._asked:
-            self._asked = True
-            if not self._ask(self._end):
+        self._next = self._clock.callLater(POLL_S, self._poll, expected, within_s)
+        if not missing and not self._barrier_sent:
+            self._barrier_sent = True
+            if not self._send_barrier(self._end):
                 self._end()
 
     def _end(self, answers: object = None) -> None:
         self.stop()
         self.over = True
-        self._peers.forget_pauses()  # start-up blocks the process at times, and early connections are held anyway
+        self._peers.reset_pauses()  # start-up blocks the process at times, and early connections are held anyway
         waiting, self._waiting = self._waiting, []
         for function in waiting:
             self._clock.callLater(0, function)

@@ -15,9 +15,9 @@ frames are lost too, and the sender is notified.
 This module uses three record types, each sent in a frame of its own. An *incarnation* is a number that changes when a
 worker reconnects to worker 0, or when a frame for that worker is lost.
 
-    CREW    MessagePack ``[[worker, incarnation, queued bytes]…]``, sent to other nodes at least once a second.
-    WAYS    MessagePack ``[[process, way, queued bytes]…]``, sent to the local workers.
-    HANDED  ``from u64 · to u64 · u32`` and a frame. From the sender to its own worker 0, the u32 is the number of the
+    WORKER_TABLE    MessagePack ``[[worker, incarnation, queued bytes]…]``, sent to other nodes at least once a second.
+    ROUTE_TABLE    MessagePack ``[[process, way, queued bytes]…]``, sent to the local workers.
+    FORWARDED  ``from u64 · to u64 · u32`` and a frame. From the sender to its own worker 0, the u32 is the number of the
             way. On the remaining hops, it is the incarnation of the destination.
 """
 
@@ -31,7 +31,7 @@ import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from zope.interface import implementer
 
-from relay.cluster.routing.codec import BATCH, CREW, HANDED, LANE, WAYS, frame_of, plain_record
+from relay.cluster.routing.codec import BATCH, FORWARDED, LANE, ROUTE_TABLE, WORKER_TABLE, frame_of, plain_record
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 from relay.wire.internode import WORKERS_MAX, node_of, process_of, worker_of
@@ -40,31 +40,31 @@ POLL_INTERVAL_S: Final = 1.0
 BUSY_S: Final = 0.02
 """The interval between reports of queue sizes while data is queued."""
 SILENT_S: Final = 5.0
-"""The workers of another node are considered lost if that node has sent no CREW record for this many seconds."""
+"""The workers of another node are considered lost if that node has sent no WORKER_TABLE record for this many seconds."""
 NUMBERS: Final = 1 << 32
 OP_AT: Final = 5
 CONTENT_AT: Final = 7
-_HANDED: Final = Struct("<BIBBQQI")
+_FORWARDED: Final = Struct("<BIBBQQI")
 _ROWS: Final = msgspec.msgpack.Decoder(list[tuple[int, int, int]])
 
 Table = dict[int, tuple[int, int]]
 """Maps each process to ``(number, queued bytes)``. The number changes whenever a frame may have been lost."""
 
 
-def handed(source: int, to: int, number: int, frame: bytes | memoryview) -> bytes:
+def forwarded_frame(source: int, to: int, number: int, frame: bytes | memoryview) -> bytes:
     """Wrap ``frame`` for forwarding from one process to another."""
-    return _HANDED.pack(BATCH, _HANDED.size - CONTENT_AT + len(frame), HANDED, 0, source, to, number) + frame
+    return _FORWARDED.pack(BATCH, _FORWARDED.size - CONTENT_AT + len(frame), FORWARDED, 0, source, to, number) + frame
 
 
-def read_handed(frame: bytes) -> tuple[int, int, int, memoryview]:
-    """Return the source, destination, number and payload of a HANDED frame. Raises ``RemoteProtocolError``."""
-    if len(frame) <= _HANDED.size:
+def read_forwarded(frame: bytes) -> tuple[int, int, int, memoryview]:
+    """Return the source, destination, number and payload of a FORWARDED frame. Raises ``RemoteProtocolError``."""
+    if len(frame) <= _FORWARDED.size:
         raise RemoteProtocolError("a frame for another process ends inside its header")
-    *_, source, to, number = _HANDED.unpack_from(frame)
-    return source, to, number, memoryview(frame)[_HANDED.size :]
+    *_, source, to, number = _FORWARDED.unpack_from(frame)
+    return source, to, number, memoryview(frame)[_FORWARDED.size :]
 
 
-def _told(op: int, table: Table) -> bytes:
+def _table_frame(op: int, table: Table) -> bytes:
     return frame_of([plain_record(op, [(who, *row) for who, row in table.items()])])
 
 
@@ -117,21 +117,21 @@ class PrimaryWorkerTransport:
         self._outer = outer
         self._clock = clock
         self._count = first
-        self._upper: IRaftReceiver = ReceiverCallbacks(_nothing, _nothing, _nothing)
+        self._upper: IRaftReceiver = ReceiverCallbacks(_noop, _noop, _noop)
         self._inner: IRaftTransport | None = None
         self._links: dict[int, int] = {}
         """The linked nodes, each with a number that identifies its current link."""
         self._peer_workers: dict[int, tuple[float, Table]] = {}
         self._incarnations: dict[int, int] = {}
         """The linked local workers, each with a number that identifies its incarnation."""
-        self._ways: dict[int, tuple[int, int, int]] = {}
+        self._routes: dict[int, tuple[int, int, int]] = {}
         """The virtual link to each remote process.
 
         Each value holds the number of the virtual link, the number of the link to the process's node, and the
         incarnation of the process.
         """
-        self._told: Table = {}
-        self._own_workers: Table = {}
+        self._route_table: Table = {}
+        self._local_workers: Table = {}
         self._next: IDelayedCall | None = None
         self._poll_scheduled = False
         self._reported_at_s = 0.0
@@ -164,8 +164,10 @@ class PrimaryWorkerTransport:
             return self._outer.send(node, lane, frame)
         if node_of(node) == self._node:
             return self._inner is not None and self._inner.send(worker + 1, lane, frame)
-        way = self._ways.get(node)
-        return way is not None and self._outer.send(node_of(node), lane, handed(self._node, node, way[2], frame))
+        way = self._routes.get(node)
+        return way is not None and self._outer.send(
+            node_of(node), lane, forwarded_frame(self._node, node, way[2], frame)
+        )
 
     def waiting_bytes(self, node: int, lane: int) -> int:
         """Return the last known number of bytes queued along the route to a process."""
@@ -185,25 +187,25 @@ class PrimaryWorkerTransport:
     def _linked(self, node: int) -> None:
         self._links[node] = self._number()
         if self._inner is not None:
-            self._outer.send(node, LANE, _told(CREW, self._own_workers))
+            self._outer.send(node, LANE, _table_frame(WORKER_TABLE, self._local_workers))
         self._upper.linked(node)
-        self._find_ways()
+        self._update_routes()
 
     def _unlinked(self, node: int) -> None:
         self._links.pop(node, None)
         self._upper.unlinked(node)
-        self._find_ways()
+        self._update_routes()
 
     def _received(self, node: int, frame: bytes) -> None:
         op = frame[OP_AT] if len(frame) > OP_AT else 0
-        if op == CREW:
+        if op == WORKER_TABLE:
             crew = {worker: row for worker, row in _table(frame).items() if 0 < worker < WORKERS_MAX}
             self._peer_workers[node] = self._clock.seconds(), crew
-            self._find_ways()
-        elif op != HANDED:
+            self._update_routes()
+        elif op != FORWARDED:
             self._upper.received(node, frame)
         else:
-            source, to, incarnation, content = read_handed(frame)
+            source, to, incarnation, content = read_forwarded(frame)
             worker = worker_of(to)
             if node_of(source) != node or worker_of(source) >= WORKERS_MAX:
                 raise RemoteProtocolError(f"node {node} sent a frame for a process of node {node_of(source)}")
@@ -219,7 +221,7 @@ class PrimaryWorkerTransport:
     def _worker_linked(self, number: int) -> None:
         assert self._inner is not None
         self._incarnations[number - 1] = self._number()
-        self._inner.send(number, LANE, _told(WAYS, self._told))
+        self._inner.send(number, LANE, _table_frame(ROUTE_TABLE, self._route_table))
         self._upper.linked(process_of(self._node, number - 1))
         self._poll_soon()
 
@@ -230,15 +232,15 @@ class PrimaryWorkerTransport:
 
     def _from_worker(self, number: int, frame: bytes) -> None:
         source = process_of(self._node, number - 1)
-        if len(frame) <= OP_AT or frame[OP_AT] != HANDED:
+        if len(frame) <= OP_AT or frame[OP_AT] != FORWARDED:
             self._upper.received(source, frame)
             return
-        _, to, asked, content = read_handed(frame)
-        way, link, incarnation = self._ways.get(to, (-1, 0, 0))
+        _, to, asked, content = read_forwarded(frame)
+        way, link, incarnation = self._routes.get(to, (-1, 0, 0))
         if way != asked:
             return
-        if not self._outer.send(node_of(to), LANE, handed(source, to, incarnation, content)):
-            self._ways[to] = self._number(), link, incarnation
+        if not self._outer.send(node_of(to), LANE, forwarded_frame(source, to, incarnation, content)):
+            self._routes[to] = self._number(), link, incarnation
         self._poll_soon()
 
     # --- reachability reports ---------------------------------------------------------------------------------------
@@ -258,23 +260,23 @@ class PrimaryWorkerTransport:
         self._next = self._clock.callLater(POLL_INTERVAL_S, self._poll)
         now_s, inner = self._clock.seconds(), self._inner
         self._peer_workers = {node: each for node, each in self._peer_workers.items() if now_s - each[0] < SILENT_S}
-        self._find_ways()
+        self._update_routes()
         if inner is None:
             return
         crew = {
             worker: (incarnation, inner.waiting_bytes(worker + 1, LANE))
             for worker, incarnation in self._incarnations.items()
         }
-        if crew != self._own_workers or now_s - self._reported_at_s >= POLL_INTERVAL_S / 2:
-            self._own_workers, self._reported_at_s = crew, now_s
+        if crew != self._local_workers or now_s - self._reported_at_s >= POLL_INTERVAL_S / 2:
+            self._local_workers, self._reported_at_s = crew, now_s
             for node in self._links:
-                self._outer.send(node, LANE, _told(CREW, crew))
+                self._outer.send(node, LANE, _table_frame(WORKER_TABLE, crew))
             for worker in self._incarnations:  # resent in case a worker's queue was full last time
-                inner.send(worker + 1, LANE, _told(WAYS, self._told))
-        if any(waiting for _, waiting in (*crew.values(), *self._told.values())):
+                inner.send(worker + 1, LANE, _table_frame(ROUTE_TABLE, self._route_table))
+        if any(waiting for _, waiting in (*crew.values(), *self._route_table.values())):
             self._poll_soon()
 
-    def _find_ways(self) -> None:
+    def _update_routes(self) -> None:
         """Recompute the virtual links ("ways") to remote processes.
 
         A virtual link ends when the link to its node is replaced, or when its destination process restarts.
@@ -282,16 +284,18 @@ class PrimaryWorkerTransport:
         ways = {}
         for node, link in self._links.items():
             for worker, (incarnation, _) in {0: (0, 0), **self._peer_workers.get(node, (0.0, {}))[1]}.items():
-                known = self._ways.get(process_of(node, worker))
+                known = self._routes.get(process_of(node, worker))
                 unchanged = known is not None and known[1:] == (link, incarnation)
                 ways[process_of(node, worker)] = known if known and unchanged else (self._number(), link, incarnation)
-        before, self._ways = self._told, ways
-        self._told = {process: (way, self.waiting_bytes(process, LANE)) for process, (way, *_) in ways.items()}
-        if self._told == before:
+        before, self._routes = self._route_table, ways
+        self._route_table = {process: (way, self.waiting_bytes(process, LANE)) for process, (way, *_) in ways.items()}
+        if self._route_table == before:
             return
         for worker in self._incarnations:
-            self.send(process_of(self._node, worker), LANE, _told(WAYS, self._told))
-        workers = ({each: row for each, row in table.items() if worker_of(each)} for table in (before, self._told))
+            self.send(process_of(self._node, worker), LANE, _table_frame(ROUTE_TABLE, self._route_table))
+        workers = (
+            {each: row for each, row in table.items() if worker_of(each)} for table in (before, self._route_table)
+        )
         _compare(self._upper, *workers)
 
 
@@ -308,9 +312,9 @@ class SecondaryWorkerTransport:
         self.workers = ReceiverCallbacks(self._linked, self._unlinked, self._received)
         self._node = node
         self._inner = inner
-        self._upper: IRaftReceiver = ReceiverCallbacks(_nothing, _nothing, _nothing)
+        self._upper: IRaftReceiver = ReceiverCallbacks(_noop, _noop, _noop)
         self._up = False
-        self._ways: Table = {}
+        self._routes: Table = {}
 
     def start(self, upper: IRaftReceiver) -> None:
         """Start reporting frames and link events for all processes to ``upper``."""
@@ -318,20 +322,20 @@ class SecondaryWorkerTransport:
 
     def expected(self) -> list[int]:
         """Return the process numbers of worker 0 and of every remote process that worker 0 can reach."""
-        return [self._node, *self._ways]
+        return [self._node, *self._routes]
 
     def send(self, node: int, lane: int, frame: bytes) -> bool:
         """Queue a frame for a process."""
         if node_of(node) == self._node:
             return self._inner.send(worker_of(node) + 1, lane, frame)
-        way = self._ways.get(node)
-        return way is not None and self._inner.send(1, lane, handed(0, node, way[0], frame))
+        way = self._routes.get(node)
+        return way is not None and self._inner.send(1, lane, forwarded_frame(0, node, way[0], frame))
 
     def waiting_bytes(self, node: int, lane: int) -> int:
         """Return the last known number of bytes queued along the route to a process."""
         if node_of(node) == self._node:
             return self._inner.waiting_bytes(worker_of(node) + 1, lane)
-        return self._inner.waiting_bytes(1, lane) + self._ways.get(node, (0, 0))[1]
+        return self._inner.waiting_bytes(1, lane) + self._routes.get(node, (0, 0))[1]
 
     def drop(self, node: int) -> None:
         """Do nothing, because worker 0 owns the links to other nodes."""
@@ -340,26 +344,26 @@ class SecondaryWorkerTransport:
         self._upper.linked(process_of(self._node, number - 1))
         if number == 1:
             self._up = True
-            _compare(self._upper, {}, self._ways)
+            _compare(self._upper, {}, self._routes)
 
     def _unlinked(self, number: int) -> None:
         self._upper.unlinked(process_of(self._node, number - 1))
         if number == 1 and self._up:
             self._up = False
-            _compare(self._upper, self._ways, {})
+            _compare(self._upper, self._routes, {})
 
     def _received(self, number: int, frame: bytes) -> None:
         op = frame[OP_AT] if len(frame) > OP_AT else 0
-        if op == HANDED:
-            source, _, _, content = read_handed(frame)
+        if op == FORWARDED:
+            source, _, _, content = read_forwarded(frame)
             self._upper.received(source, bytes(content))
-        elif op == WAYS:
-            before, self._ways = self._ways, _table(frame)
+        elif op == ROUTE_TABLE:
+            before, self._routes = self._routes, _table(frame)
             if self._up:
-                _compare(self._upper, before, self._ways)
+                _compare(self._upper, before, self._routes)
         else:
             self._upper.received(process_of(self._node, number - 1), frame)
 
 
-def _nothing(*told: object) -> None:
+def _noop(*told: object) -> None:
     """Ignore events that arrive before ``start``."""

@@ -31,14 +31,14 @@ Item = TypeVar("Item")
 class _Batch:
     """A batch whose result has not been reported yet.
 
-    ``left`` is the number of its commands that have not finished. Each Raft group has a queue of unreported batches,
+    ``remaining`` is the number of its commands that have not finished. Each Raft group has a queue of unreported batches,
     and ``lines`` lists the queues that contain this batch.
     """
 
-    __slots__ = ("left", "lines", "report")
+    __slots__ = ("lines", "remaining", "report")
 
     def __init__(self, left: int, lines: list[deque[_Batch]], report: Callable[[], object]) -> None:
-        self.left = left
+        self.remaining = left
         self.lines = lines
         self.report = report
 
@@ -68,9 +68,9 @@ class CommandBatcher(Generic[Item]):
     ) -> None:
         self._slots = slots
         self._bytes_max = bytes_max
-        self._place = place
+        self._locate = place
         self._operation = operation
-        self._take = take
+        self._record_result = take
         self._checked = checked
         self._lines: defaultdict[int, deque[_Batch]] = defaultdict(deque)
 
@@ -80,9 +80,9 @@ class CommandBatcher(Generic[Item]):
         clock = self._slots.time
         skewed = self._checked and clock.skew_s
         for each in batch:
-            realm, name, size = self._place(each)
+            realm, name, size = self._locate(each)
             try:
-                slot = self._slots.of(realm, name)
+                slot = self._slots.group_for(realm, name)
                 if size > self._bytes_max:
                     raise LimitExceeded(
                         f"the cluster replicates at most {self._bytes_max} bytes at once (cluster.proposal_bytes_max)"
@@ -96,7 +96,7 @@ class CommandBatcher(Generic[Item]):
                 continue
             groups.setdefault(slot.number, (slot, []))[1].append((each, size))
         limit = min(PIECE_BYTES, self._bytes_max)
-        pieces = [(slot, piece) for slot, items in groups.values() for piece in cut(items, limit)]
+        pieces = [(slot, piece) for slot, items in groups.values() for piece in split_by_size(items, limit)]
         if not pieces:
             done(batch)
             return
@@ -110,12 +110,12 @@ class CommandBatcher(Generic[Item]):
                     each.error = error  # type: ignore[attr-defined]  # as above
             else:
                 for each, found in zip(piece, entry.batch, strict=True):
-                    self._take(each, found)
-            waiting.left -= 1
+                    self._record_result(each, found)
+            waiting.remaining -= 1
             _report(waiting)
 
         for slot, piece in pieces:
-            slot.line.send(self._operation(piece), partial(stored, piece))
+            slot.proposer.send(self._operation(piece), partial(stored, piece))
 
 
 def _report(ended: _Batch) -> None:
@@ -123,14 +123,14 @@ def _report(ended: _Batch) -> None:
     due = [line[0] for line in ended.lines]
     while due:
         batch = due.pop()
-        if not batch.left and all(line and line[0] is batch for line in batch.lines):
+        if not batch.remaining and all(line and line[0] is batch for line in batch.lines):
             for line in batch.lines:
                 line.popleft()
             due += [line[0] for line in batch.lines if line]
             batch.report()
 
 
-def cut(items: list[tuple[Item, int]], limit: int) -> Iterator[list[Item]]:
+def split_by_size(items: list[tuple[Item, int]], limit: int) -> Iterator[list[Item]]:
     """Split ``(item, size)`` pairs into lists that each fit in one command."""
     piece: list[Item] = []
     total = 0

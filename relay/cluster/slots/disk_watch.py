@@ -2,7 +2,7 @@
 
 All groups share one log, which deletes its segments oldest first. A segment can be deleted only after every group with
 entries in it has taken a snapshot, and a group takes snapshots only when it gets new entries. An idle group would
-therefore prevent the deletion of a segment that holds its entries, and of all later segments. ``make_room`` appends a
+therefore prevent the deletion of a segment that holds its entries, and of all later segments. ``free_log_space`` appends a
 no-op entry to such a group and then takes a snapshot.
 """
 
@@ -32,7 +32,7 @@ class DiskWatch:
     def __init__(self) -> None:
         self._log_was_full = False
 
-    def look(self, slots: Sequence[SlotGroup], log_full: str | None) -> None:
+    def check(self, slots: Sequence[SlotGroup], log_full: str | None) -> None:
         """Check whether the disk is full, and make the groups in ``slots`` reject or accept requests accordingly.
 
         ``log_full`` is an error message if the Raft log cannot be written for lack of space, and None otherwise.
@@ -44,11 +44,11 @@ class DiskWatch:
         why = store_full or (f"this node's log is full: {log_full}" if lasting and log_full else "")
         for slot in slots:
             if store_full and slot.group.leading:
-                slot.group.transfer(0, _nothing)  # this moves its queues too; MultiRaft does it for a full log
+                slot.group.transfer(0, _noop)  # this moves its queues too; MultiRaft does it for a full log
             slot.refuse(why)
 
 
-def make_room(slots: Collection[SlotGroup], keys: KeyValueClient, holding: Container[int], log_bytes: int) -> None:
+def free_log_space(slots: Collection[SlotGroup], keys: KeyValueClient, holding: Container[int], log_bytes: int) -> None:
     """Take snapshots of some Raft groups, so that the oldest segment of the log can be deleted.
 
     ``holding`` contains the numbers of the groups that still need that segment. ``log_bytes`` is the current size of
@@ -61,15 +61,15 @@ def make_room(slots: Collection[SlotGroup], keys: KeyValueClient, holding: Conta
         return
     for slot in slots:
         if slot.number in holding:
-            slot.line.send(ForgetKeys(0), partial(_applied, slot.group))
+            slot.proposer.send(ForgetKeys(0), partial(_applied, slot.group))
     if keys.group.number in holding:
         keys.propose_unnumbered(Txn(()), partial(_applied, keys.group))
 
 
 def _applied(group: IRaftGroup, result: object, error: RelayError | None) -> None:
     if error is None:  # otherwise it is retried at a later check
-        group.take_snapshot(_nothing)
+        group.take_snapshot(_noop)
 
 
-def _nothing(index: object, error: RelayError | None) -> None:
+def _noop(index: object, error: RelayError | None) -> None:
     """Ignore the outcome; failures are logged elsewhere."""

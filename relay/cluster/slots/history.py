@@ -40,11 +40,11 @@ class SlotHistory:
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
         self._command_bytes_max = command_bytes_max
-        self._pieces = CommandBatcher(slots, command_bytes_max, _routing_key, appends_of, _take)
+        self._batcher = CommandBatcher(slots, command_bytes_max, _routing_key, appends_of, _record_result)
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         """Store publications."""
-        self._pieces.send(batch, done)
+        self._batcher.send(batch, done)
 
     def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
         """Return whether ``count`` publications, of ``size`` bytes in total, can be appended as a single item (a run).
@@ -57,7 +57,7 @@ class SlotHistory:
     def read(self, wanted: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history."""
         try:
-            slot = self._slots.of(wanted.realm, wanted.channel)
+            slot = self._slots.group_for(wanted.realm, wanted.channel)
         except RelayError as error:
             done(HistoryResult("", 1, 0, error=error))
             return
@@ -78,11 +78,11 @@ class SlotHistory:
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's publications."""
         try:
-            slot = self._slots.of(realm, channel)
+            slot = self._slots.group_for(realm, channel)
         except RelayError as error:
             done(error)
             return
-        slot.line.send(PurgeChannel(realm, channel), lambda entry, error: done(error))
+        slot.proposer.send(PurgeChannel(realm, channel), lambda entry, error: done(error))
 
 
 def _unconfirmed(page: HistoryResult, wanted: HistoryQuery, error: RelayError) -> HistoryResult:
@@ -111,6 +111,6 @@ def _overhead(name_characters: int, further_frames: int) -> int:
     return ROW_BYTES + 4 * name_characters + FRAME_BYTES * further_frames
 
 
-def _take(append: HistoryAppend, found: HistoryAppend) -> None:
+def _record_result(append: HistoryAppend, found: HistoryAppend) -> None:
     append.offset, append.epoch, append.repeated, append.error = found.offset, found.epoch, found.repeated, found.error
     append.partly_stored = found.partly_stored

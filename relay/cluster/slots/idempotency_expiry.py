@@ -21,11 +21,11 @@ from relay.cluster.slots.interfaces import ReplicaStore
 from relay.interfaces import IRaftGroup
 from relay.interfaces.slot_commands import ForgetKeys
 
-NOTES_MIN: Final = 8
+CHECKPOINTS_MIN: Final = 8
 """The minimum number of checkpoints per window. Keys expire in steps, one checkpoint at a time."""
-NOTES_MAX: Final = 10_000
+CHECKPOINTS_MAX: Final = 10_000
 """The maximum number of checkpoints per window."""
-YOUNG_S: Final = 15.0
+CHECKPOINT_INTERVAL_S: Final = 15.0
 """The usual interval between checkpoints.
 
 It is also the age that a key must reach before it can be deleted to get back below ``keys_max`` keys. A node may retry
@@ -41,19 +41,19 @@ class IdempotencyExpiry:
         self._view = view
         self._window_s = window_s
         self._keys_max = keys_max
-        self._step_s = min(max(YOUNG_S, window_s / NOTES_MAX), window_s / NOTES_MIN)
-        self._notes: deque[tuple[float, int]] = deque()
+        self._step_s = min(max(CHECKPOINT_INTERVAL_S, window_s / CHECKPOINTS_MAX), window_s / CHECKPOINTS_MIN)
+        self._checkpoints: deque[tuple[float, int]] = deque()
 
-    def look(self, now_s: float) -> ForgetKeys | None:
+    def poll(self, now_s: float) -> ForgetKeys | None:
         """Return the expiry command to propose, if one is due. Call this once a second."""
-        notes = self._notes
+        notes = self._checkpoints
         if not self._view.keys:
             notes.clear()
             return None
         if not notes or now_s - notes[-1][0] >= self._step_s:
             notes.append((now_s, self._group.applied))
         index = 0
-        if self._view.keys > self._keys_max and notes[0][0] <= now_s - YOUNG_S:
+        if self._view.keys > self._keys_max and notes[0][0] <= now_s - CHECKPOINT_INTERVAL_S:
             index = notes.popleft()[1]
         while notes and notes[0][0] <= now_s - self._window_s:
             index = notes.popleft()[1]

@@ -17,7 +17,7 @@ from typing import Final
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from relay.cluster.slots.batching import PIECE_BYTES, cut
+from relay.cluster.slots.batching import PIECE_BYTES, split_by_size
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import LimitExceeded, RelayError, Unavailable
@@ -31,7 +31,7 @@ ROW_BYTES: Final = 64
 log = Logger()
 
 OnValues = Callable[[Sequence[LastValue]], None]
-Found = Callable[[Sequence[LastValue], Callable[[], None]], None]
+OnFound = Callable[[Sequence[LastValue], Callable[[], None]], None]
 Key = tuple[str, str]
 
 
@@ -45,7 +45,7 @@ class SlotLastValues:
         self._early: dict[Key, LastValue] | None = {}
         """The values that are waiting for the cluster to start. It is None once the cluster has started."""
 
-    def begin(self, learn: OnValues, found: Found, known: Callable[[], object]) -> None:
+    def begin(self, learn: OnValues, found: OnFound, known: Callable[[], object]) -> None:
         """Start reporting the values of all Raft groups. Call this before the groups apply any entries.
 
         Args:
@@ -65,7 +65,7 @@ class SlotLastValues:
 
         for slot in slots:
             read = slot.view.last_values.read
-            slot.follow(learn, partial(read, lambda values: found(values, _nothing)))
+            slot.follow(learn, partial(read, lambda values: found(values, _noop)))
             read(lambda values: found(values, processed))
         early, self._early = self._early, None
         if early:
@@ -80,7 +80,7 @@ class SlotLastValues:
         """
 
         def found(slot: SlotGroup, values: Sequence[LastValue]) -> None:
-            keys = {key: LastValue(*key, b"", 0) for key in wanted() if self._slots.of(*key) is slot}
+            keys = {key: LastValue(*key, b"", 0) for key in wanted() if self._slots.group_for(*key) is slot}
             keys.update(((each.realm, each.channel), each) for each in values if (each.realm, each.channel) in keys)
             learn(list(keys.values()))
 
@@ -88,7 +88,7 @@ class SlotLastValues:
             if error is None:
                 slot.view.last_values.read(partial(found, slot))
 
-        for slot in dict.fromkeys(self._slots.of(*key) for key in wanted()):
+        for slot in dict.fromkeys(self._slots.group_for(*key) for key in wanted()):
             slot.catch_up(partial(caught_up, slot))
 
     def take(self) -> Sequence[LastValue]:
@@ -111,7 +111,7 @@ class SlotLastValues:
         failed: RelayError | None = None
         for each in batch:
             try:
-                slot = self._slots.of(each.realm, each.channel)
+                slot = self._slots.group_for(each.realm, each.channel)
                 if not each.frame and each.expires_ms:
                     expired.setdefault(slot.number, (slot, []))[1].append(each)
                     continue
@@ -129,7 +129,7 @@ class SlotLastValues:
         for slot, values in expired.values():
             slot.view.last_values.keep(values, _log_failure)
         limit = min(PIECE_BYTES, self._bytes_max)
-        pieces = [(slot, piece) for slot, part in parts.values() for piece in cut(part, limit)]
+        pieces = [(slot, piece) for slot, part in parts.values() for piece in split_by_size(part, limit)]
         left = len(pieces)
         if not left:
             done(failed)
@@ -143,10 +143,10 @@ class SlotLastValues:
                 done(failed)
 
         for slot, piece in pieces:
-            slot.line.send(_command(piece), stored)
+            slot.proposer.send(_command(piece), stored)
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Do nothing."""
 
 

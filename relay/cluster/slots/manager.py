@@ -35,14 +35,14 @@ from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.startup import prepare
-from relay.cluster.slots.disk_watch import DiskWatch, make_room
+from relay.cluster.slots.disk_watch import DiskWatch, free_log_space
 from relay.cluster.slots.idempotency_expiry import IdempotencyExpiry
 from relay.cluster.slots.import_plan import PREFIX as PLAN_PREFIX
 from relay.cluster.slots.import_plan import PlannedImport, put_plan, unfinished
 from relay.cluster.slots.interfaces import AppliedEntry, ReplicaStore
 from relay.cluster.slots.membership import follow
 from relay.cluster.slots.proposer import OrderedProposer
-from relay.cluster.slots.state_machine import SlotMachine, Told
+from relay.cluster.slots.state_machine import OnPublication, SlotMachine
 from relay.cluster.slots.supervision import REBUILDING, ReplicaSupervisor
 from relay.errors import ConfigError, Full, RelayError, Unavailable
 from relay.interfaces.records import LastValue
@@ -60,15 +60,15 @@ GROUPS_MIN: Final = 3
 
 It applies even to a cluster that starts with one voter, because more voters may join.
 """
-IDLE_LOOKS: Final = 60
-"""The number of maintenance checks (see ``LOOK_S``) between scans for idle channels."""
-ROOM_LOOKS: Final = 10
+IDLE_SCAN_POLLS: Final = 60
+"""The number of maintenance checks (see ``POLL_S``) between scans for idle channels."""
+LOG_SIZE_POLLS: Final = 10
 """The size of the log is checked once in this many maintenance checks."""
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 """The interval between maintenance checks of the disk, membership and idempotency keys."""
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
 """The delay before retrying to write the slot map."""
-ALONE_S: Final = 1.0
+LEADERLESS_S: Final = 1.0
 """Requests are rejected once a group has had no leader for this many seconds. A normal election is faster."""
 NOT_YET: Final = "the cluster has not started yet: this node is waiting for the others"
 IMPORTING: Final = "the cluster is still importing its data; try again later"
@@ -97,7 +97,7 @@ class SlotGroup:
 
     Attributes:
         view: The store that holds this node's copy of the group's data.
-        line: Proposes this node's commands to the group.
+        proposer: Proposes this node's commands to the group.
         ages: Expires the group's idempotency keys.
         supervisor: Advances the time in the group's log, and checks the replica for damage.
         caught_up: Whether ``catch_up`` has succeeded. It is reset when this node loses contact with a majority of the
@@ -113,7 +113,7 @@ class SlotGroup:
         self.ages = ages
         self.group = group
         self.view = view
-        self.line = line
+        self.proposer = line
         self.caught_up = False
         self.on_imported: list[Callable[[], object]] = []
         """Called when an import has added data to a group that was already serving clients."""
@@ -134,11 +134,11 @@ class SlotGroup:
 
     def check(self, realm: str, size: int) -> None:
         """Raise ``Unavailable`` or ``Full`` if ``size`` more bytes cannot be stored for ``realm``."""
-        if self._machine.alone_s > ALONE_S:
+        if self._machine.leaderless_s > LEADERLESS_S:
             raise Unavailable("the cluster has no majority: this node is cut off, or too many others are down")
         if why := self.supervisor.refusal():
             raise Unavailable(why)
-        refusal = self.line.refusal or self.view.refusal(realm, size)
+        refusal = self.proposer.refusal or self.view.refusal(realm, size)
         if refusal:
             raise Full(refusal)
 
@@ -146,7 +146,7 @@ class SlotGroup:
         """Return the reason why this replica cannot receive new writes at the moment, or "" if it can."""
         if self.view.needs_copy:
             return REBUILDING
-        return "no leader is known" if self._machine.alone_s > ALONE_S else self.line.refusal
+        return "no leader is known" if self._machine.leaderless_s > LEADERLESS_S else self.proposer.refusal
 
     def catch_up(self, done: Callable[[RelayError | None], object]) -> None:
         """Call ``done`` once the local store has every write that any node acknowledged before this call."""
@@ -174,7 +174,7 @@ class SlotGroup:
 
         Pass an empty string to accept requests again.
         """
-        self.line.refuse(why)
+        self.proposer.refuse(why)
         if why:
             waiting, self._catching_up = self._catching_up, {}
             for done in waiting.values():
@@ -219,7 +219,7 @@ class SlotManager:
         clock: IReactorTime,
         open_view: Callable[[int], ReplicaStore],
         call_in_loop: Callable[..., object],
-        told: Told,
+        told: OnPublication,
         new_life: Callable[[], int],
         options: SlotOptions,
         refuse: Callable[[str], object],
@@ -229,23 +229,23 @@ class SlotManager:
         self._clock = clock
         self._open_view = open_view
         self._call_in_loop = call_in_loop
-        self._told = told
-        self._new_life = new_life
+        self._on_publication = told
+        self._new_incarnation = new_life
         self._options = options
         self._refuse = refuse
-        self._on_begun = begun
+        self._on_serving = begun
         self.on_skipped: list[Callable[[Callable[[str, str], bool]], object]] = []
         """Callbacks to run when restoring a snapshot has skipped publications.
 
         Each receives a predicate that takes ``(realm, name)`` and returns whether that channel is affected.
         """
         self.time = time
-        self._looked = 0
+        self._maintenance_count = 0
         self._disk = DiskWatch()
         self._log_bytes: Callable[[], int] = int
         self.on_leader: list[Callable[[int], object]] = []
         """Called with a group's number when its leader changes, while entries are being applied."""
-        self.on_other: list[Callable[[SlotGroup, AppliedEntry], object]] = []
+        self.on_foreign_entry: list[Callable[[SlotGroup, AppliedEntry], object]] = []
         """Called with each applied entry that another node or an import proposed."""
         self._by_slot: list[SlotGroup] = []
         self.table: tuple[int, ...] = ()
@@ -253,16 +253,16 @@ class SlotManager:
         self._map = SlotMap((), ())
         self._stored_groups: Collection[int] = ()
         self._opening = False
-        self.numbered: dict[int, SlotGroup] = {}
+        self.by_number: dict[int, SlotGroup] = {}
         """The running groups, by number."""
-        self._begun = False
+        self._has_served = False
         self._stopped = False
         self._groups: MultiRaft | None = None
         self._stores: RaftStores | None = None
         self._keys: KeyValueClient | None = None
-        self._ends: list[Callable[[], None]] = []
+        self._unsubscribers: list[Callable[[], None]] = []
         self._founding: Deferred[None] | None = None
-        self._looks: LoopingCall | None = None
+        self._maintenance: LoopingCall | None = None
 
     @property
     def serving(self) -> bool:
@@ -272,26 +272,26 @@ class SlotManager:
     @property
     def importing(self) -> bool:
         """Whether the groups are running, but accept no requests until the planned imports have finished."""
-        return bool(self.numbered) and not self._by_slot
+        return bool(self.by_number) and not self._by_slot
 
     def allows(self, level: int) -> bool:
         """Return whether commands of this feature level may be proposed."""
         return self._groups is not None and self._groups.level.allows(level)
 
-    def of(self, realm: str, name: str) -> SlotGroup:
+    def group_for(self, realm: str, name: str) -> SlotGroup:
         """Return the group that owns a channel or queue. Raises ``Unavailable`` unless the groups are serving."""
         if not self._by_slot:
-            raise Unavailable("the node is stopping" if self._stopped else IMPORTING if self.numbered else NOT_YET)
+            raise Unavailable("the node is stopping" if self._stopped else IMPORTING if self.by_number else NOT_YET)
         return self._by_slot[slot_number(realm, name)]
 
     def owner(self, realm: str, name: str) -> SlotGroup:
         """Return the group that owns a name, even during an import. Raises ``Unavailable`` if it is not running."""
         if not self.importing:
-            return self.of(realm, name)
-        return self.numbered[self._map.groups[slot_number(realm, name)]]
+            return self.group_for(realm, name)
+        return self.by_number[self._map.groups[slot_number(realm, name)]]
 
     def __iter__(self) -> Iterator[SlotGroup]:
-        return iter(self.numbered.values())
+        return iter(self.by_number.values())
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
@@ -314,56 +314,56 @@ class SlotManager:
         self._log_bytes = log_bytes
         self._groups, self._stores, self._keys = groups, stores, keys
         # Each prefix needs a listener of its own.
-        self._ends = [keys.listen(each, partial(self._changed)) for each in (KEY, PLAN_PREFIX)]
-        self._look()
-        if not self._begun:
-            self._founding = Deferred.fromCoroutine(self._found(keys, importers))
+        self._unsubscribers = [keys.listen(each, partial(self._changed)) for each in (KEY, PLAN_PREFIX)]
+        self._check_startup()
+        if not self._has_served:
+            self._founding = Deferred.fromCoroutine(self._bootstrap(keys, importers))
             self._founding.addErrback(self._not_founded)
 
     def stop(self) -> None:
         """Stop proposing commands. Call this before the Raft groups stop."""
         self._stopped = True
-        for end in self._ends:
+        for end in self._unsubscribers:
             end()
         if self._founding is not None:
             self._founding.cancel()
-        if self._looks is not None and self._looks.running:
-            self._looks.stop()
+        if self._maintenance is not None and self._maintenance.running:
+            self._maintenance.stop()
         for slot in self:
-            slot.line.stop()
-        self._by_slot, self.numbered = [], {}
-        self._begun = True
+            slot.proposer.stop()
+        self._by_slot, self.by_number = [], {}
+        self._has_served = True
 
-    async def _found(self, keys: KeyValueClient, importers: Importers) -> None:
+    async def _bootstrap(self, keys: KeyValueClient, importers: Importers) -> None:
         """Write the slot map and the import plan, unless another node already has."""
-        while not self._begun:
+        while not self._has_served:
             voters = keys.group.status().voters
             try:
                 if voters:
                     table = SlotMap(voters, tuple(2 + slot % max(len(voters), GROUPS_MIN) for slot in range(SLOTS)))
-                    plan = [put_plan(node, PlannedImport(self._new_life())) for node in importers(voters)]
+                    plan = [put_plan(node, PlannedImport(self._new_incarnation())) for node in importers(voters)]
                     new = (Put(KEY, msgspec.json.encode(table)), *plan)
                     await keys.execute(Txn(new, (Compare(KEY, "create", "=", 0),)))
             except RelayError as error:
                 log.info("the cluster's histories are not available yet: {error}", error=str(error))
-            await deferLater(self._clock, AGAIN_S)
+            await deferLater(self._clock, RETRY_S)
 
     def _not_founded(self, failure: Failure) -> None:
-        if not self._begun:
+        if not self._has_served:
             log.failure("starting the cluster's histories has failed", failure=failure)
 
     def _changed(self, events: list[Event] | None) -> None:
         # Deferred, because entries are being applied right now.
-        self._clock.callLater(0, self._look)
+        self._clock.callLater(0, self._check_startup)
 
-    def _look(self) -> None:
+    def _check_startup(self) -> None:
         """Start the groups if the slot map is known, and serve requests if the planned imports have finished."""
         assert self._keys is not None
-        pair = None if self._begun else self._keys.state.keys.get(KEY)
+        pair = None if self._has_served else self._keys.state.keys.get(KEY)
         if pair is not None:
-            self._begun = True
+            self._has_served = True
             try:
-                self._begin(_checked_map(pair, self._stored_groups))
+                self._begin(_decode_slot_map(pair, self._stored_groups))
             except RelayError as error:
                 self._refuse(str(error))
         elif self.importing and not self._opening and not unfinished(self._keys):
@@ -401,46 +401,46 @@ class SlotManager:
 
     def _add(self, table: SlotMap, numbers: list[int]) -> None:
         assert self._groups is not None
-        if self._groups.turn.stopped:
+        if self._groups.batcher.stopped:
             return
         slots: dict[int, SlotGroup] = {}
         try:
             for number in numbers:
                 view = self._open_view(number)
-                machine = SlotMachine(view, self._told, self._clock.seconds)
+                machine = SlotMachine(view, self._on_publication, self._clock.seconds)
                 group = self._groups.add(number, machine)
                 view.start(self._call_in_loop)
                 options = self._options
-                line = OrderedProposer(group, self._clock, self._new_life, options.timeout_s, options.bytes_max)
+                line = OrderedProposer(group, self._clock, self._new_incarnation, options.timeout_s, options.bytes_max)
                 ages = IdempotencyExpiry(group, view, self._options.keys_s, self._options.keys_max)
                 supervisor = ReplicaSupervisor(group, view, line, self._groups.level, self.time, self._clock.seconds)
                 slot = slots[number] = SlotGroup(group, view, machine, line, ages, supervisor)
                 machine.on_applied = partial(self._applied, slot)
-                machine.on_leader = partial(self._led, number)
+                machine.on_leader = partial(self._leader_changed, number)
                 machine.on_restored.append(partial(self._skipped, slot))
         except RelayError as error:
             self._refuse(str(error))
             return
-        self._map, self.numbered = table, slots
-        looks = self._looks = LoopingCall(self._look_after, self._groups)
+        self._map, self.by_number = table, slots
+        looks = self._maintenance = LoopingCall(self._maintain, self._groups)
         looks.clock = self._clock
-        looks.start(LOOK_S, now=False).addErrback(lambda failure: log.failure("checking the slots has failed", failure))
+        looks.start(POLL_S, now=False).addErrback(lambda failure: log.failure("checking the slots has failed", failure))
         assert self._keys is not None
         if not unfinished(self._keys):
             self._serve()
 
     def _serve(self) -> None:
         self.table = self._map.groups
-        self._by_slot = [self.numbered[number] for number in self.table]
-        for number in self.numbered:
-            self._led(number)  # the leader may already be known
-        self._on_begun()
+        self._by_slot = [self.by_number[number] for number in self.table]
+        for number in self.by_number:
+            self._leader_changed(number)  # the leader may already be known
+        self._on_serving()
 
     def _applied(self, slot: SlotGroup, entry: AppliedEntry) -> None:
-        own = slot.line.applied(entry)
+        own = slot.proposer.applied(entry)
         operation = entry.command.operation if entry.taken and entry.command is not None else None
         if operation is not None and (not own or type(operation) is ImportRecords):
-            for each in self.on_other:
+            for each in self.on_foreign_entry:
                 each(slot, entry)
         if type(operation) is ImportRecords and operation.end is not None and self._by_slot:
             self._skipped(slot)
@@ -449,34 +449,34 @@ class SlotManager:
 
     def _skipped(self, slot: SlotGroup) -> None:
         for each in self.on_skipped if self._by_slot else ():
-            each(lambda realm, name: self.of(realm, name) is slot)
+            each(lambda realm, name: self.group_for(realm, name) is slot)
 
-    def _led(self, number: int) -> None:
+    def _leader_changed(self, number: int) -> None:
         for each in self.on_leader:
             each(number)
 
-    def _look_after(self, groups: MultiRaft) -> None:
+    def _maintain(self, groups: MultiRaft) -> None:
         """Run periodic maintenance: disk space, membership, expiry, audits, idempotency keys and idle channels."""
         assert self._stores is not None and self._keys is not None
-        self._disk.look(list(self), self._stores.log.disk_full if groups.turn.blocked else None)
+        self._disk.check(list(self), self._stores.log.disk_full if groups.batcher.blocked else None)
         follow(groups, [slot.number for slot in self])
-        self._look()
+        self._check_startup()
         for slot in self:
             slot.supervisor.poll()
-            forgotten = slot.ages.look(self._clock.seconds())
+            forgotten = slot.ages.poll(self._clock.seconds())
             if forgotten is not None:
-                slot.line.send(forgotten, _nothing)
-        self._looked += 1
-        if self._looked % ROOM_LOOKS == 0 and self._log_bytes() > self._options.log_bytes_max:
-            make_room(list(self), self._keys, self._stores.log.holding_oldest(), self._log_bytes())
-        if self._options.idle_s and self.serving and self._looked % IDLE_LOOKS == 0:
+                slot.proposer.send(forgotten, _noop)
+        self._maintenance_count += 1
+        if self._maintenance_count % LOG_SIZE_POLLS == 0 and self._log_bytes() > self._options.log_bytes_max:
+            free_log_space(list(self), self._keys, self._stores.log.holding_oldest(), self._log_bytes())
+        if self._options.idle_s and self.serving and self._maintenance_count % IDLE_SCAN_POLLS == 0:
             before_ms = int((self.time.now() - self._options.idle_s) * 1000)
             for slot in self:
                 if slot.group.leading and not slot.supervisor.refusal():
-                    slot.view.idle(before_ms, partial(_forget, slot))
+                    slot.view.idle(before_ms, partial(_delete_idle, slot))
 
 
-def _checked_map(pair: Pair, stored_groups: Collection[int]) -> SlotMap:
+def _decode_slot_map(pair: Pair, stored_groups: Collection[int]) -> SlotMap:
     """Decode the slot map, and raise ``ConfigError`` if it is not the one under which this node stored its data.
 
     The check is needed because earlier releases let clients overwrite the key that holds the map. The map may name
@@ -495,11 +495,11 @@ def _checked_map(pair: Pair, stored_groups: Collection[int]) -> SlotMap:
     return table
 
 
-def _forget(slot: SlotGroup, rows: list[tuple[str, str, int]]) -> None:
+def _delete_idle(slot: SlotGroup, rows: list[tuple[str, str, int]]) -> None:
     """Propose deleting these idle channels on all nodes."""
     if rows:
-        slot.line.send(DropIdleChannels(rows), _nothing)
+        slot.proposer.send(DropIdleChannels(rows), _noop)
 
 
-def _nothing(entry: object, error: RelayError | None) -> None:
+def _noop(entry: object, error: RelayError | None) -> None:
     """Ignore the outcome; a failure is retried at a later check."""

@@ -20,7 +20,7 @@ from zope.interface import implementer
 
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.internal_rpc import Done, InternalRpc
-from relay.cluster.routing.remote_history import PageRow, Stored, page_of, pieces_of, rows_of, take_stored
+from relay.cluster.routing.remote_history import PageRow, Stored, page_of, record_results, rows_of, split_batch
 from relay.errors import Conflict, RelayError, Unavailable
 from relay.interfaces import ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
@@ -34,7 +34,7 @@ FIRST_WAIT_S: Final = 10.0
 """How long a request waits for a leader if this node has not reached any leader since it started."""
 ANSWER_S: Final = 5.0
 """The timeout for a leader's response."""
-FORMER_S: Final = 1.0
+FORMER_LEADER_TIMEOUT_S: Final = 1.0
 """The shorter response timeout that applies if the leader is replaced, or becomes unreachable, during a request."""
 STARTING: Final = 0
 """The placeholder group number that is used until this node knows which Raft group owns each name."""
@@ -53,15 +53,15 @@ class LeaderLookup(Protocol):
 class Request:
     """A request for a group's leader. ``content()`` builds its body, and ``reply`` is the type of its response."""
 
-    __slots__ = ("content", "done", "number", "place", "reply", "since_s", "what")
+    __slots__ = ("content", "done", "method", "number", "reply", "sequence", "since_s")
 
     def __init__(self, what: str, content: Callable[[], object], reply: Any, done: Done) -> None:
-        self.what = what
+        self.method = what
         self.content = content
         self.reply = reply
         self.done = done
         self.number = 0
-        self.place = 0
+        self.sequence = 0
         self.since_s = 0.0
 
 
@@ -77,15 +77,15 @@ class GroupRequests:
         self._work = work
         self._wheel = wheel
         self._now_s = now_s
-        self._reaches = reaches
+        self._is_reachable = reaches
         self._waiting: deque[Request] = deque()
         self._in_flight: dict[Request, None] = {}
-        self._again: list[Request] = []
+        self._retries: list[Request] = []
         self._count = 0
-        self._to = (0, 0)
+        self._target = (0, 0)
         self._rejected_by = (0, 0)
         """The leader and term that last rejected a request."""
-        self._alone_s: float | None = None
+        self._leaderless_since_s: float | None = None
         """When this node began failing to find a reachable leader, or None if its last attempt succeeded."""
         self._tried_s = 0.0
         self._poll_scheduled = False
@@ -94,7 +94,7 @@ class GroupRequests:
     def send(self, request: Request) -> None:
         """Queue a request after all earlier ones."""
         self._count += 1
-        request.place, request.since_s = self._count, self._now_s()
+        request.sequence, request.since_s = self._count, self._now_s()
         self._waiting.append(request)
         self._resume()
 
@@ -103,35 +103,35 @@ class GroupRequests:
             return
         self._sends = True
         try:
-            while (self._waiting or self._again) and self._step():
+            while (self._waiting or self._retries) and self._step():
                 pass
         finally:
             self._sends = False
-        if not self._poll_scheduled and (self._waiting or self._again or self._in_flight):
+        if not self._poll_scheduled and (self._waiting or self._retries or self._in_flight):
             self._poll_scheduled = True
             self._wheel.after(POLL_INTERVAL_S, self._poll)
 
     def _step(self) -> bool:
         """Send or fail the next request. Return False if it must wait."""
         to, now_s = self._leaders.leader(self._group), self._now_s()
-        if self._in_flight and (self._again or to != self._to):
+        if self._in_flight and (self._retries or to != self._target):
             return False
-        self._waiting.extendleft(sorted(self._again, key=lambda each: -each.place))
-        self._again = []
-        if to[0] and to != self._rejected_by and self._reaches(to[0]):
+        self._waiting.extendleft(sorted(self._retries, key=lambda each: -each.sequence))
+        self._retries = []
+        if to[0] and to != self._rejected_by and self._is_reachable(to[0]):
             request = self._waiting.popleft()
-            self._to, self._alone_s = to, None
+            self._target, self._leaderless_since_s = to, None
             self._in_flight[request] = None
             request.since_s = now_s
             content = (self._group, to[1], request.content())
             request.number = self._work.request(
-                to[0], request.what, content, request.reply, partial(self._ended, request)
+                to[0], request.method, content, request.reply, partial(self._ended, request)
             )
             return True
-        if self._alone_s is None or now_s - self._tried_s > FIRST_WAIT_S:
-            self._alone_s = now_s
+        if self._leaderless_since_s is None or now_s - self._tried_s > FIRST_WAIT_S:
+            self._leaderless_since_s = now_s
         self._tried_s = now_s
-        if now_s - self._alone_s < (WAIT_S if self._to[0] else FIRST_WAIT_S):
+        if now_s - self._leaderless_since_s < (WAIT_S if self._target[0] else FIRST_WAIT_S):
             return False
         text = "the leader of the channel's history is unreachable: this node is cut off, or too many are down"
         self._waiting.popleft().done(None, Unavailable(text))
@@ -140,23 +140,23 @@ class GroupRequests:
     def _ended(self, request: Request, found: object, error: RelayError | None) -> None:
         del self._in_flight[request]
         if isinstance(error, Conflict):
-            self._rejected_by = self._to
-            self._again.append(request)
-        elif isinstance(error, Unavailable) and request.what == "read" and not self._leader_unchanged():
-            self._again.append(request)
+            self._rejected_by = self._target
+            self._retries.append(request)
+        elif isinstance(error, Unavailable) and request.method == "read" and not self._leader_unchanged():
+            self._retries.append(request)
         else:
             request.done(found, error)
         self._resume()
 
     def _leader_unchanged(self) -> bool:
         """Return whether the node that received the last request is still the leader and is still reachable."""
-        return self._leaders.leader(self._group) == self._to and self._reaches(self._to[0])
+        return self._leaders.leader(self._group) == self._target and self._is_reachable(self._target[0])
 
     def _poll(self) -> None:
         self._poll_scheduled = False
-        oldest_s = self._now_s() - (ANSWER_S if self._leader_unchanged() else FORMER_S)
+        oldest_s = self._now_s() - (ANSWER_S if self._leader_unchanged() else FORMER_LEADER_TIMEOUT_S)
         for each in [each for each in self._in_flight if each.since_s <= oldest_s]:
-            self._work.give_up(each.number)
+            self._work.abandon(each.number)
         self._resume()
 
 
@@ -180,7 +180,7 @@ class LeaderHostedHistory:
         self._wheel = wheel
         self._now_s = now_s
         self._route = partial(
-            GroupRequests, leaders=leaders, work=work, wheel=wheel, now_s=now_s, reaches=self._reaches
+            GroupRequests, leaders=leaders, work=work, wheel=wheel, now_s=now_s, reaches=self._is_reachable
         )
         self._routes: dict[int, GroupRequests] = {}
         self._early: deque[tuple[float, Callable[[], None], Callable[[RelayError], object]]] = deque()
@@ -189,21 +189,21 @@ class LeaderHostedHistory:
         """Store publications."""
 
         def failed(error: RelayError) -> None:
-            take_stored(batch, None, error)
+            record_results(batch, None, error)
             done(batch)
 
-        self._when_begun(partial(self._append, batch, done), failed)
+        self._when_ready(partial(self._append, batch, done), failed)
 
     def _append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         groups: dict[int, list[HistoryAppend]] = {}
         for each in batch:
             groups.setdefault(self._leaders.group(each.realm, each.channel), []).append(each)
-        pieces = [(group, piece) for group, some in groups.items() for piece in pieces_of(some)]
+        pieces = [(group, piece) for group, some in groups.items() for piece in split_batch(some)]
         left = len(pieces)
 
         def stored(piece: Sequence[HistoryAppend], found: list[Stored] | None, error: RelayError | None) -> None:
             nonlocal left
-            take_stored(piece, found, error)
+            record_results(piece, found, error)
             left -= 1
             if not left:
                 done(batch)
@@ -220,28 +220,28 @@ class LeaderHostedHistory:
             "read", lambda: (self._exchange.interest.version, wanted), PageRow,
             lambda row, error: done(page_of(row, error)),
         )  # fmt: skip
-        self._ask(wanted.realm, wanted.channel, request)
+        self._submit(wanted.realm, wanted.channel, request)
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's publications."""
-        self._ask(realm, channel, Request("purge", lambda: (realm, channel), None, lambda _, error: done(error)))
+        self._submit(realm, channel, Request("purge", lambda: (realm, channel), None, lambda _, error: done(error)))
 
-    def _ask(self, realm: str, channel: str, request: Request) -> None:
-        self._when_begun(lambda: self._send(self._leaders.group(realm, channel), request), partial(request.done, None))
+    def _submit(self, realm: str, channel: str, request: Request) -> None:
+        self._when_ready(lambda: self._send(self._leaders.group(realm, channel), request), partial(request.done, None))
 
     def _send(self, group: int, request: Request) -> None:
         if group not in self._routes:
             self._routes[group] = self._route(group)
         self._routes[group].send(request)
 
-    def _reaches(self, node: int) -> bool:
+    def _is_reachable(self, node: int) -> bool:
         if node == self._exchange.delivery.node:
             return True
         peers = self._exchange.peers
         peer = peers.by_node.get(node)
-        return bool(peer and peer.known.bit & peers.usable and peer.about and LED in peer.about.knows)
+        return bool(peer and peer.interest.bit & peers.usable and peer.info and LED in peer.info.knows)
 
-    def _when_begun(self, proceed: Callable[[], None], failed: Callable[[RelayError], object]) -> None:
+    def _when_ready(self, proceed: Callable[[], None], failed: Callable[[RelayError], object]) -> None:
         """Call ``proceed`` once this node knows which Raft group owns each name.
 
         The wait is needed because a node starts accepting clients before it has this information.

@@ -80,13 +80,13 @@ class GroupHistoryState:
         self.store: TransferableStore | None = None
         self.term = 0
         """The term in which ``store`` was last served."""
-        self.served = 0
+        self.served_term = 0
         """The last Raft term in which any node is known to have served these histories."""
-        self.elected = 0
+        self.elected_term = 0
         """The last term in which any node is known to have been elected."""
         self.open: HistoryServer | None = None
         self.waiting: list[Callable[[], None]] = []
-        self.giving: tuple[int, Iterator[bytes]] | None = None
+        self.transfer: tuple[int, Iterator[bytes]] | None = None
         self.stored_s = -1e9
         """The time of the last append."""
 
@@ -101,11 +101,11 @@ class GroupHistoryState:
         for each in waiting:
             each()
 
-    def keep(self, store: TransferableStore | None, term: int) -> None:
+    def replace(self, store: TransferableStore | None, term: int) -> None:
         """Replace this node's copy."""
         if self.store is not None and self.store is not store:
             self.store.clear()
-        self.store, self.term, self.giving = store, term, None
+        self.store, self.term, self.transfer = store, term, None
 
 
 class MemoryLeader:
@@ -122,43 +122,47 @@ class MemoryLeader:
         new: Callable[[], TransferableStore],
         others: Callable[[], Sequence[int]], settle: Callable[[Callable[[], object]], object],
     ) -> None:  # fmt: skip
-        self.held: dict[int, GroupHistoryState] = {}
+        self.states: dict[int, GroupHistoryState] = {}
         self._slots = slots
         self._work = work
         self._fanout = telling
         self._clock = clock
-        self._new = new
-        self._others = others
+        self._new_store = new
+        self._peer_nodes = others
         self._settle = settle
         self._stops = False
-        slots.on_leader.append(lambda group: clock.callLater(0, self._changed, group))
-        work.register("append", tuple[int, int, list[Row]], partial(self._serve, HistoryServer.far_append))
-        work.register("read", tuple[int, int, tuple[int, HistoryQuery]], partial(self._serve, HistoryServer.far_read))
-        work.register("purge", tuple[int, int, tuple[str, str]], partial(self._serve, HistoryServer.far_purge))
-        work.register("elected", tuple[int, int], self._elected)
-        work.register("give", tuple[int, int], self._give)
-        work.register("serves", tuple[int, int], self._serves)
+        slots.on_leader.append(lambda group: clock.callLater(0, self._leader_changed, group))
+        work.register("append", tuple[int, int, list[Row]], partial(self._serve, HistoryServer.handle_append))
+        work.register(
+            "read", tuple[int, int, tuple[int, HistoryQuery]], partial(self._serve, HistoryServer.handle_read)
+        )
+        work.register("purge", tuple[int, int, tuple[str, str]], partial(self._serve, HistoryServer.handle_purge))
+        work.register("elected", tuple[int, int], self._handle_elected)
+        work.register("give", tuple[int, int], self._handle_fetch)
+        work.register("serves", tuple[int, int], self._handle_serving)
 
     def sweep(self) -> None:
         """Call ``sweep`` on each history that this node is serving, to delete some of its old publications."""
-        for each in self.held.values():
+        for each in self.states.values():
             if each.open is not None and each.store is not None:
                 each.store.sweep()
 
-    def greet(self, node: int) -> None:
+    def send_served_terms(self, node: int) -> None:
         """Tell a returning node the last term in which each group's histories were served.
 
         The node uses this to discard any obsolete copies that it still has.
         """
-        for group, each in self.held.items():
-            if each.served:
-                self._work.notify(node, "serves", (group, each.served))
+        for group, each in self.states.items():
+            if each.served_term:
+                self._work.notify(node, "serves", (group, each.served_term))
 
     async def hand_over(self) -> None:
         """Before shutdown, transfer leadership and wait until the new leaders have fetched the histories."""
         leaderless = 0
-        while leaderless < LEADERLESS_POLLS and (numbers := [group for group, each in self.held.items() if each.store]):
-            groups = [self._slots.numbered[number].group for number in numbers]
+        while leaderless < LEADERLESS_POLLS and (
+            numbers := [group for group, each in self.states.items() if each.store]
+        ):
+            groups = [self._slots.by_number[number].group for number in numbers]
             leaderless = 0 if any(each.leader for each in groups) else leaderless + 1
             for each in groups:
                 if each.leading:
@@ -166,14 +170,14 @@ class MemoryLeader:
             await deferLater(self._clock, HAND_OVER_S)
         self._stops = True
 
-    def _of(self, group: int) -> GroupHistoryState:
-        if group not in self.held:
-            self.held[group] = GroupHistoryState()
-        return self.held[group]
+    def _state_of(self, group: int) -> GroupHistoryState:
+        if group not in self.states:
+            self.states[group] = GroupHistoryState()
+        return self.states[group]
 
-    def _leads(self, group: int, term: int) -> bool:
-        slot = self._slots.numbered.get(group)
-        return slot is not None and slot.group.leading and slot.group.term == term >= self._of(group).elected
+    def _is_leader(self, group: int, term: int) -> bool:
+        slot = self._slots.by_number.get(group)
+        return slot is not None and slot.group.leading and slot.group.term == term >= self._state_of(group).elected_term
 
     def _serve(self, do: Callable[..., None], node: int, asked: tuple[int, int, Any], answer: Answer) -> None:
         """Run a request, or queue it while a handover is in progress.
@@ -181,10 +185,10 @@ class MemoryLeader:
         The request is rejected unless this node is the leader in the term that the request names.
         """
         group, term, content = asked
-        if not self._leads(group, term):
+        if not self._is_leader(group, term):
             answer(None, Conflict(NOT_LEADING))
             return
-        held = self._of(group)
+        held = self._state_of(group)
         if held.open is None or held.term != term:
             held.waiting.append(partial(self._serve, do, node, asked, answer))
         else:
@@ -192,45 +196,45 @@ class MemoryLeader:
 
     # --- the new leader ---------------------------------------------------------------------------------------------
 
-    def _changed(self, group: int) -> None:
-        slot = self._slots.numbered.get(group)
+    def _leader_changed(self, group: int) -> None:
+        slot = self._slots.by_number.get(group)
         if slot is None:
             return
-        held = self._of(group)
+        held = self._state_of(group)
         if not slot.group.leading:
             held.close()
-        elif slot.group.term > held.elected:
-            held.elected = slot.group.term
+        elif slot.group.term > held.elected_term:
+            held.elected_term = slot.group.term
             held.close()
-            self._find(slot, held, held.elected)
+            self._find(slot, held, held.elected_term)
 
-    def _ask(self, node: int, what: str, content: object, reply: Any, done: Done) -> None:
+    def _request(self, node: int, what: str, content: object, reply: Any, done: Done) -> None:
         number = self._work.request(node, what, content, reply, done)
-        self._clock.callLater(STEP_S, self._work.give_up, number)
+        self._clock.callLater(STEP_S, self._work.abandon, number)
 
     def _find(self, slot: SlotGroup, held: GroupHistoryState, term: int) -> None:
         """Ask all nodes which one has the newest copy, then fetch it or start empty."""
-        others = self._others()
+        others = self._peer_nodes()
         left = len(others) + 1
         terms: dict[int, int] = {}
 
         def answered(node: int, found: tuple[int, int] | None, error: RelayError | None) -> None:
             nonlocal left
             if found is not None:
-                held.served, terms[found[1]] = max(held.served, found[0]), node
+                held.served_term, terms[found[1]] = max(held.served_term, found[0]), node
             left -= 1
-            if left or not self._leads(slot.number, term):
+            if left or not self._is_leader(slot.number, term):
                 return
-            if held.store is not None and held.term == held.served:
+            if held.store is not None and held.term == held.served_term:
                 self._begin(slot, held, term, held.store, 0)
-            elif held.served and held.served in terms:
-                held.keep(None, 0)
-                self._fetch(slot, held, term, terms[held.served], self._new())
+            elif held.served_term and held.served_term in terms:
+                held.replace(None, 0)
+                self._fetch(slot, held, term, terms[held.served_term], self._new_store())
             else:
                 self._begin(slot, held, term, None, 0)
 
         for node in others:
-            self._ask(node, "elected", (slot.number, term), tuple[int, int], partial(answered, node))
+            self._request(node, "elected", (slot.number, term), tuple[int, int], partial(answered, node))
         answered(0, None, None)
 
     def _fetch(self, slot: SlotGroup, held: GroupHistoryState, term: int, node: int, store: TransferableStore) -> None:
@@ -240,7 +244,7 @@ class MemoryLeader:
                     store.take(piece)
             except msgspec.DecodeError as unread:
                 error = Conflict(f"its data cannot be read: {unread}")
-            if not self._leads(slot.number, term):
+            if not self._is_leader(slot.number, term):
                 store.clear()
             elif error is not None:
                 log.warn("node {node} did not hand over its in-memory histories: {error}", node=node, error=error)
@@ -251,7 +255,7 @@ class MemoryLeader:
             else:
                 self._begin(slot, held, term, store, node)
 
-        self._ask(node, "give", (slot.number, term), bytes, given)
+        self._request(node, "give", (slot.number, term), bytes, given)
 
     def _begin(
         self, slot: SlotGroup, held: GroupHistoryState, term: int, store: TransferableStore | None, giver: int
@@ -261,57 +265,57 @@ class MemoryLeader:
         ``giver`` is the node from which the store was fetched, or 0. That node must discard its copy before this node
         assigns any new offset.
         """
-        serving_store = self._new() if store is None else store
-        held.keep(serving_store, term)
-        held.served = term
+        serving_store = self._new_store() if store is None else store
+        held.replace(serving_store, term)
+        held.served_term = term
 
         def tell(batch: Sequence[HistoryAppend], done: Callable[[], None]) -> None:
             held.stored_s = self._clock.seconds()
-            self._fanout.tell(batch, done)
+            self._fanout.send_batch(batch, done)
 
         def serve(_: object = None, error: RelayError | None = None) -> None:
-            if self._leads(slot.number, term):
-                held.open = HistoryServer(serving_store, tell, self._fanout.when_known)
+            if self._is_leader(slot.number, term):
+                held.open = HistoryServer(serving_store, tell, self._fanout.when_synced)
                 held.release()
 
-        for node in self._others():
+        for node in self._peer_nodes():
             if node != giver:
                 self._work.notify(node, "serves", (slot.number, term))
         if giver:
-            self._ask(giver, "serves", (slot.number, term), None, serve)
+            self._request(giver, "serves", (slot.number, term), None, serve)
         else:
             serve()
 
     # --- the other nodes --------------------------------------------------------------------------------------------
 
-    def _elected(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
+    def _handle_elected(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
         group, term = asked
-        held = self._of(group)
-        if term > held.elected:
-            held.elected = term
+        held = self._state_of(group)
+        if term > held.elected_term:
+            held.elected_term = term
             held.close()
         # A stopping node does not wait to hand over an empty copy, so it must not offer one.
         offered = bool(held.store) if self._stops else held.store is not None
-        found = held.served, held.term if offered else 0
+        found = held.served_term, held.term if offered else 0
         if held.store:
             self._settle(lambda: answer(found, None))  # the new leader's events must not overtake ours
         else:
             answer(found, None)
 
-    def _give(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
+    def _handle_fetch(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
         group, term = asked
-        held = self._of(group)
-        if held.store is None or held.open is not None or term != held.elected:
+        held = self._state_of(group)
+        if held.store is None or held.open is not None or term != held.elected_term:
             raise Conflict("the node no longer has these histories")
-        if held.giving is None or held.giving[0] != term:
-            held.giving = term, held.store.pieces()
-        answer(next(held.giving[1], b""), None)
+        if held.transfer is None or held.transfer[0] != term:
+            held.transfer = term, held.store.pieces()
+        answer(next(held.transfer[1], b""), None)
 
-    def _serves(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
+    def _handle_serving(self, node: int, asked: tuple[int, int], answer: Answer) -> None:
         group, term = asked
-        held = self._of(group)
-        held.served, held.elected = max(held.served, term), max(held.elected, term)
+        held = self._state_of(group)
+        held.served_term, held.elected_term = max(held.served_term, term), max(held.elected_term, term)
         if held.term < term and held.store is not None:
-            held.keep(None, 0)
+            held.replace(None, 0)
             held.close()
         answer(None, None)

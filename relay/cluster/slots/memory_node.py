@@ -12,7 +12,7 @@ from relay.cluster.routing.codec import LED_WORK, LED_WORKED
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.history_fanout import HistoryFanout
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
-from relay.cluster.routing.remote_history import Told
+from relay.cluster.routing.remote_history import StoredPublication
 from relay.cluster.slots.manager import SlotManager
 from relay.cluster.slots.memory_history import LeaderHostedHistory, LeaderLookup
 from relay.cluster.slots.memory_leader import MemoryLeader, TransferableStore
@@ -33,11 +33,11 @@ class SlotLeaders:
 
     def group(self, realm: str, name: str) -> int:
         """Return the group of a channel or queue, or 0 if the groups have not started."""
-        return self._slots.of(realm, name).number if self._slots.serving else 0
+        return self._slots.group_for(realm, name).number if self._slots.serving else 0
 
     def leader(self, group: int) -> tuple[int, int]:
         """Return the group's leader and Raft term. The leader is a node ID, or 0 if it is unknown."""
-        slot = self._slots.numbered.get(group)
+        slot = self._slots.by_number.get(group)
         return (0, 0) if slot is None else (slot.group.leader, slot.group.term)
 
 
@@ -69,10 +69,10 @@ class MemoryNode:
 
         The boot ID changes whenever that node restarts.
         """
-        work.register("stored", list[Told], self._stored)
+        work.register("stored", list[StoredPublication], self._stored)
         work.register("missed", list[int], self._missed)
         work.register("settle", None, lambda node, _, answer: answer(None, None))
-        exchange.follow(self._gone, self._back)
+        exchange.follow(self._node_lost, self._node_ready)
 
     def lead(self, slots: SlotManager, new: Callable[[], TransferableStore]) -> MemoryLeader:
         """Set up the leader side, on a process that runs the slot groups. ``new`` creates an empty history."""
@@ -95,41 +95,41 @@ class MemoryNode:
 
         for node in nodes:
             self._clock.callLater(
-                SETTLE_S, self._work.give_up, self._work.request(node, "settle", None, None, answered)
+                SETTLE_S, self._work.abandon, self._work.request(node, "settle", None, None, answered)
             )
         answered()
 
     def _members(self) -> Sequence[int]:
         peers = self._exchange.peers
-        return [each.node for each in peers.of(peers.usable) if each.about and LED in each.about.knows]
+        return [each.node for each in peers.in_mask(peers.usable) if each.info and LED in each.info.knows]
 
-    def _stored(self, node: int, rows: list[Told], answer: Answer) -> None:
+    def _stored(self, node: int, rows: list[StoredPublication], answer: Answer) -> None:
         for row in rows:
             self._histories.told(*row)
 
     def _missed(self, node: int, groups: list[int], answer: Answer) -> None:
-        self._histories.skipped(partial(_among, self._leaders, groups), "memory")
+        self._histories.skipped(partial(_is_in_groups, self._leaders, groups), "memory")
 
-    def _gone(self, node: int) -> None:
-        self._work.lost(node)
+    def _node_lost(self, node: int) -> None:
+        self._work.process_lost(node)
         peers = self._exchange.peers
         peer = peers.by_node[node]
         # Drop the entries of nodes that never returned.
         self._lost = {each: since for each, since in self._lost.items() if each in peers.by_node}
-        if peer.about is not None and self._lost.get(node, (0,))[0] != peer.about.boot:
-            self._lost[node] = peer.about.boot, self._clock.seconds() - peers.options.silent_s
+        if peer.info is not None and self._lost.get(node, (0,))[0] != peer.info.boot:
+            self._lost[node] = peer.info.boot, self._clock.seconds() - peers.options.silent_s
 
-    def _back(self, node: int) -> None:
+    def _node_ready(self, node: int) -> None:
         """Notify a returning node if it missed publications, so that its clients reconnect and recover."""
-        about = self._exchange.peers.by_node[node].about
+        about = self._exchange.peers.by_node[node].info
         boot, since_s = self._lost.pop(node, (0, 0.0))
         if self.leader is None or about is None:
             return
-        self.leader.greet(node)
-        groups = [group for group, each in self.leader.held.items() if each.stored_s >= since_s]
+        self.leader.send_served_terms(node)
+        groups = [group for group, each in self.leader.states.items() if each.stored_s >= since_s]
         if groups and boot == about.boot:
             self._work.notify(node, "missed", groups)
 
 
-def _among(leaders: LeaderLookup, groups: list[int], realm: str, name: str) -> bool:
+def _is_in_groups(leaders: LeaderLookup, groups: list[int], realm: str, name: str) -> bool:
     return leaders.group(realm, name) in groups

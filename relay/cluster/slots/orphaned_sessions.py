@@ -1,6 +1,6 @@
 """Moves persistent sessions to a live node when the process that held them is lost.
 
-A session's *holder* is the process that serves it. Once a holder has been unreachable for ``GONE_S``, the leader of
+A session's *holder* is the process that serves it. Once a holder has been unreachable for ``UNREACHABLE_S``, the leader of
 each Raft group adopts that holder's sessions in batches. If a client reconnects sooner, the node that it connects to
 catches up with the log and adopts the session immediately.
 
@@ -27,7 +27,7 @@ from relay.interfaces.slot_commands import AdoptSessions
 
 log = Logger(namespace="relay.cluster.slots.orphans")
 
-GONE_S: Final = 0.5
+UNREACHABLE_S: Final = 0.5
 """How long a holder must be unreachable before its sessions are adopted.
 
 If the holder is alive and only its link has broken, the link is normally restored within this time.
@@ -35,12 +35,12 @@ If the holder is alive and only its link has broken, the link is normally restor
 UNKNOWN_S: Final = 2.0
 """The delay before adopting the sessions of a holder that this node has never seen.
 
-It is longer than ``GONE_S`` because this node may have just started, and may still be connecting to the holder.
+It is longer than ``UNREACHABLE_S`` because this node may have just started, and may still be connecting to the holder.
 """
 AFTER_S: Final = 2.0
 """How long after an adoption other nodes may still be unaware of the session's new location."""
 POLL_INTERVAL_S: Final = 1.0
-HURRY_S: Final = 0.1
+FAST_POLL_S: Final = 0.1
 """The shorter poll interval that applies while there may be orphaned sessions."""
 STEP: Final = 100
 """The number of sessions adopted per command."""
@@ -51,7 +51,7 @@ Device = tuple[str, str, str]
 def slot_of(slots: SlotManager, device: Device) -> SlotGroup:
     """Return the group that stores the session of a realm, user and device. Raises ``Unavailable``."""
     realm, user, name = device
-    return slots.of(realm, f"{user}\0{name}")
+    return slots.group_for(realm, f"{user}\0{name}")
 
 
 class OrphanAdopter:
@@ -64,30 +64,30 @@ class OrphanAdopter:
         self, slots: SlotManager, exchange: MessageExchange, clock: IReactorTime, holder: str,
         adopted: Callable[[StoredSession], object],
     ) -> None:  # fmt: skip
-        self.any_held = False
+        self.any_stored = False
         """Whether a poll has ever found a stored session in any Raft group."""
         self._slots = slots
         self._peers = exchange.peers
         self._clock = clock
         self._holder = holder
-        self._adopted = adopted
+        self._on_adopted = adopted
         self._due: dict[int, dict[str, float]] = {}
         """For each group, the unreachable holders and when their sessions will be adopted."""
-        self._seen: dict[int, set[str]] = {}
+        self._reachable_holders: dict[int, set[str]] = {}
         """For each group, the holders that were reachable at the last poll."""
         self._unchecked: set[int] = set()
         """The groups that have not been checked since a node was lost."""
         self._working: set[int] = set()
         self._adopting: set[int] = set()
         """The sessions whose adoption is in flight."""
-        self._troubled_until_s = 0.0
+        self._alert_until_s = 0.0
         self._next: IDelayedCall | None = None
-        exchange.follow(self._lost, lambda node: None)
+        exchange.follow(self._node_lost, lambda node: None)
 
     @property
-    def troubled(self) -> bool:
+    def may_have_orphans(self) -> bool:
         """Whether there may be orphaned sessions."""
-        return bool(self._unchecked) or self._clock.seconds() < self._troubled_until_s
+        return bool(self._unchecked) or self._clock.seconds() < self._alert_until_s
 
     def start(self) -> None:
         """Start polling, once the slot groups are running."""
@@ -104,34 +104,34 @@ class OrphanAdopter:
 
     # --- adoption by the leader -------------------------------------------------------------------------------------
 
-    def _lost(self, node: int) -> None:
-        about = self._peers.by_node[node].about
+    def _node_lost(self, node: int) -> None:
+        about = self._peers.by_node[node].info
         if self._next is None or about is None:
             return
         for slot in self._slots:
             self._unchecked.add(slot.number)
-            self._seen.setdefault(slot.number, set()).add(about.prefix)
+            self._reachable_holders.setdefault(slot.number, set()).add(about.prefix)
         self._next.reset(0)
 
     def _poll(self) -> None:
-        self._next = self._clock.callLater(HURRY_S if self.troubled else POLL_INTERVAL_S, self._poll)
+        self._next = self._clock.callLater(FAST_POLL_S if self.may_have_orphans else POLL_INTERVAL_S, self._poll)
         for slot in self._slots:
             slot.view.held_sessions.holders(partial(self._holders, slot))
 
     def _holders(self, slot: SlotGroup, holders: list[str] | RelayError) -> None:
         if isinstance(holders, RelayError) or self._next is None:
             return
-        self.any_held = self.any_held or bool(holders)
+        self.any_stored = self.any_stored or bool(holders)
         now_s, number = self._clock.seconds(), slot.number
-        seen, before = self._seen.get(number, ()), self._due.get(number, {})
-        reachable = self._seen[number] = set(filter(self._is_reachable, holders))
+        seen, before = self._reachable_holders.get(number, ()), self._due.get(number, {})
+        reachable = self._reachable_holders[number] = set(filter(self._is_reachable, holders))
         due = self._due[number] = {
-            each: before.get(each, now_s + (GONE_S if each in seen else UNKNOWN_S))
+            each: before.get(each, now_s + (UNREACHABLE_S if each in seen else UNKNOWN_S))
             for each in holders if each not in reachable
         }  # fmt: skip
         self._unchecked.discard(number)
         if due:
-            self._troubled_until_s = now_s + AFTER_S
+            self._alert_until_s = now_s + AFTER_S
         gone = next((each for each, at_s in due.items() if at_s <= now_s), None)
         # A node that does not know the time cannot tell which of the sessions have expired.
         if gone is not None and slot.group.leading and number not in self._working and not slot.supervisor.refusal():
@@ -158,12 +158,12 @@ class OrphanAdopter:
 
         def ask(command: AdoptSessions) -> None:
             if self._next is not None:
-                slot.line.send(command, answered)
+                slot.proposer.send(command, answered)
 
         def answered(entry: AppliedEntry | None, error: RelayError | None) -> None:
             if entry is None:
                 # Retry with an empty command, only to learn the outcome. The holder may be back by then.
-                self._clock.callLater(HURRY_S, ask, AdoptSessions(gone, self._holder, []))
+                self._clock.callLater(FAST_POLL_S, ask, AdoptSessions(gone, self._holder, []))
             else:
                 self._read(slot, numbers, then)
 
@@ -174,7 +174,7 @@ class OrphanAdopter:
             if not isinstance(found, RelayError):
                 self._adopting.difference_update(numbers)
                 for each in () if self._next is None else found:
-                    self._adopted(each)
+                    self._on_adopted(each)
             elif self._next is not None:
                 log.warn("reading {count} sessions that this node has adopted: {error}", count=len(numbers),
                          error=str(found))  # fmt: skip

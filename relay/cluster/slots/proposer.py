@@ -34,7 +34,7 @@ from relay.errors import Full, LimitExceeded, RelayError, Unavailable
 from relay.interfaces import IRaftGroup
 from relay.interfaces.slot_commands import Command, Operation, encode
 
-AGAIN_S: Final = 0.02
+RETRY_S: Final = 0.02
 """The delay before lost commands are proposed again. It is a tenth of the duration of the shortest election."""
 COPIES_MAX: Final = 2
 """The maximum number of proposals in flight for one command."""
@@ -66,13 +66,13 @@ class OrderedProposer:
     ) -> None:
         self._group = group
         self._clock = clock
-        self._new_life = new_life
+        self._new_incarnation = new_life
         self._timeout_s = timeout_s
         self._bytes_max = bytes_max
-        self._life = new_life()
+        self._incarnation = new_life()
         self._last = 0
         self._sent: dict[int, _Sent] = {}  # by number, in order
-        self._again: IDelayedCall | None = None
+        self._retry_call: IDelayedCall | None = None
         self._stopped = False
         self.refusal = ""
         """The reason for rejecting commands, set by ``refuse``, or ''."""
@@ -88,20 +88,20 @@ class OrderedProposer:
         if self.refusal:
             done(None, Full(self.refusal))
             return
-        data = encode(Command(self._life, self._last + 1, operation))
+        data = encode(Command(self._incarnation, self._last + 1, operation))
         if len(data) > self._bytes_max:
             text = f"a command of {len(data)} bytes; at most {self._bytes_max} are replicated at once"
             done(None, LimitExceeded(f"{text} (cluster.proposal_bytes_max)"))
             return
         self._last += 1
         self._sent[self._last] = _Sent(data, done, self._clock.seconds())
-        if self._again is None:
+        if self._retry_call is None:
             self._propose(self._last)
 
     def applied(self, entry: AppliedEntry) -> bool:
         """Handle an applied entry. Return False if it is not part of this proposer's sequence."""
         command = entry.command
-        if command is None or command.life != self._life:
+        if command is None or command.life != self._incarnation:
             return False
         if entry.taken:
             sent = self._sent.pop(command.number, None)
@@ -110,7 +110,7 @@ class OrderedProposer:
             return True
         sent = self._sent.get(command.number)
         if sent is not None:  # otherwise it is a duplicate
-            self._lost(sent)  # an earlier command is missing
+            self._proposal_lost(sent)  # an earlier command is missing
         return True
 
     def restored(self) -> None:
@@ -118,12 +118,12 @@ class OrderedProposer:
 
         The snapshot may already include the commands, in which case this node will never see them being applied.
         """
-        self._give_up("this node was far behind the others", unknown=True)
+        self._fail_pending("this node was far behind the others", unknown=True)
 
     def abandon(self, why: str) -> None:
         """Fail all pending commands, because this node will not learn their outcome."""
         if self._sent:
-            self._give_up(why, unknown=True)
+            self._fail_pending(why, unknown=True)
 
     def refuse(self, why: str) -> None:
         """Fail pending and new commands with the message ``why``, because the disk is full.
@@ -132,51 +132,51 @@ class OrderedProposer:
         """
         self.refusal = why
         if why and self._sent:
-            self._give_up(why, unknown=True)
+            self._fail_pending(why, unknown=True)
 
     def stop(self) -> None:
         """Fail all pending commands, and reject new ones."""
         self._stopped = True
-        self._give_up("the node is stopping")
+        self._fail_pending("the node is stopping")
 
     def _propose(self, number: int) -> None:
         sent = self._sent[number]
         sent.in_flight += 1
-        self._group.propose(sent.data, partial(self._ended, self._life, number))
+        self._group.propose(sent.data, partial(self._proposal_done, self._incarnation, number))
 
-    def _ended(self, life: int, number: int, result: object, error: RelayError | None) -> None:
+    def _proposal_done(self, life: int, number: int, result: object, error: RelayError | None) -> None:
         """Handle a failed proposal. Successful ones are reported through ``applied``."""
-        sent = self._sent.get(number) if life == self._life else None
+        sent = self._sent.get(number) if life == self._incarnation else None
         if sent is not None and error is not None:
             sent.unknown = sent.unknown or error.outcome == "unknown"
-            self._lost(sent)
+            self._proposal_lost(sent)
 
-    def _lost(self, sent: _Sent) -> None:
+    def _proposal_lost(self, sent: _Sent) -> None:
         sent.in_flight = max(0, sent.in_flight - 1)  # one with an unknown outcome may also be skipped later
-        if not sent.in_flight and self._again is None:
-            self._again = self._clock.callLater(AGAIN_S, self._propose_again)
+        if not sent.in_flight and self._retry_call is None:
+            self._retry_call = self._clock.callLater(RETRY_S, self._propose_again)
 
     def _propose_again(self) -> None:
-        self._again = None
+        self._retry_call = None
         if not self._sent:
             return
         if self._clock.seconds() - next(iter(self._sent.values())).since_s >= self._timeout_s:
-            self._give_up("the cluster has no majority, or is too slow")
+            self._fail_pending("the cluster has no majority, or is too slow")
             return
         for number, sent in list(dropwhile(lambda each: each[1].in_flight, self._sent.items())):
             if sent.in_flight < COPIES_MAX:
                 self._propose(number)
 
-    def _give_up(self, why: str, *, unknown: bool = False) -> None:
+    def _fail_pending(self, why: str, *, unknown: bool = False) -> None:
         """Fail all pending commands and start a new sequence.
 
         Commands of the old sequence that are already in flight may still be executed, up to the first one that is lost.
         """
-        if self._again is not None:
-            self._again.cancel()
-            self._again = None
+        if self._retry_call is not None:
+            self._retry_call.cancel()
+            self._retry_call = None
         sent, self._sent = self._sent, {}
-        self._life, self._last = self._new_life(), 0
+        self._incarnation, self._last = self._new_incarnation(), 0
         for each in sent.values():
             unsure = unknown or each.unknown or each.in_flight
             each.done(None, Unavailable(why, outcome="unknown" if unsure else "not_done"))

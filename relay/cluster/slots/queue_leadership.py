@@ -55,10 +55,10 @@ class LedQueues:
         self._slots = slots
         self._runs = runs
         self._clock = clock
-        slots.on_leader.append(lambda number: clock.callLater(0, self._changed, number))
-        slots.on_other.append(self._other)
+        slots.on_leader.append(lambda number: clock.callLater(0, self._leader_changed, number))
+        slots.on_foreign_entry.append(self._foreign_entry)
 
-    def _changed(self, number: int) -> None:
+    def _leader_changed(self, number: int) -> None:
         """Handle a change of a group's leader."""
         slot = next((each for each in self._slots if each.number == number), None)
         if slot is None or not self._slots.serving:
@@ -68,7 +68,7 @@ class LedQueues:
             self._open(slot)
         elif not slot.group.leading and number in self.open:
             self.open.discard(number)
-            self._runs.hand_over(lambda realm, name: self._slots.of(realm, name) is slot)
+            self._runs.hand_over(lambda realm, name: self._slots.group_for(realm, name) is slot)
         self._runs.look()
 
     def _open(self, slot: SlotGroup) -> None:
@@ -86,7 +86,7 @@ class LedQueues:
                 return
             if isinstance(states, RelayError):
                 log.info("queues of group {group} are not available yet: {error}", group=slot.number, error=str(states))
-                self._clock.callLater(RETRY_S, self._changed, slot.number)
+                self._clock.callLater(RETRY_S, self._leader_changed, slot.number)
                 return
             self.open.add(slot.number)
             self._runs.take_over(states)
@@ -94,21 +94,21 @@ class LedQueues:
 
         slot.catch_up(caught_up)
 
-    def _other(self, slot: SlotGroup, entry: AppliedEntry) -> None:
+    def _foreign_entry(self, slot: SlotGroup, entry: AppliedEntry) -> None:
         """Handle an applied entry that another node or an import proposed."""
         if slot.number not in self.open or entry.command is None:
             return
         operation = entry.command.operation
         if type(operation) is Pause:
-            self.happened(operation)
+            self.notify_runner(operation)
         elif type(operation) in (Puts, Settles):
             for each in entry.batch:
-                self.happened(each)
+                self.notify_runner(each)
         elif type(operation) is ImportRecords:
             for each in entry.result.changes:
-                self.happened(each)
+                self.notify_runner(each)
 
-    def happened(self, what: QueuePut | QueueSettlement | Pause) -> None:
+    def notify_runner(self, what: QueuePut | QueueSettlement | Pause) -> None:
         """Notify the ``QueueRunner`` of a change that another node made to a queue that runs here."""
         if type(what) is Pause:
             self._runs.paused(what.realm, what.queue, what.paused)

@@ -18,20 +18,20 @@ class QueueLocator(QueueTransport):
 
     def __init__(self, node: int, slots: SlotManager, exchange: MessageExchange) -> None:
         super().__init__(node, exchange)
-        self.leading: LedQueues | None = None
+        self.led_queues: LedQueues | None = None
         self._slots = slots
 
     def leader(self, realm: str, queue: str) -> int:
         """Return the node that leads a queue, or 0 if it is unknown."""
         try:
-            return self._slots.of(realm, queue).group.leader
+            return self._slots.group_for(realm, queue).group.leader
         except RelayError:
             return 0
 
     def leads(self, realm: str, queue: str) -> bool:
         """Return whether this node is running the queue."""
-        assert self.leading is not None
+        assert self.led_queues is not None
         try:
-            return self._slots.of(realm, queue).number in self.leading.open
+            return self._slots.group_for(realm, queue).number in self.led_queues.open
         except RelayError:
             return False

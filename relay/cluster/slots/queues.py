@@ -27,25 +27,25 @@ class SlotQueues:
 
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
-        self._puts = CommandBatcher(slots, command_bytes_max, _place_of_put, puts_of, _take_put)
+        self._puts = CommandBatcher(slots, command_bytes_max, _locate_put, puts_of, _record_put_result)
         self._settles = CommandBatcher(
-            slots, command_bytes_max, _place_of_settle, settles_of, _take_settle, checked=False
+            slots, command_bytes_max, _locate_settlement, settles_of, _record_settlement_result, checked=False
         )  # fmt: skip
 
     def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
         """Store messages. The results for messages in the same queue are reported in order."""
         fitting = []
         for each in batch:
-            if each.queue_bytes_max and self._held(each) > each.queue_bytes_max:
+            if each.queue_bytes_max and self._size_after(each) > each.queue_bytes_max:
                 each.error = Full(f"the queue is at its limit of {each.queue_bytes_max} bytes (bytes_max in its rule)")
             else:
                 fitting.append(each)
         self._puts.send(fitting, lambda _: done(batch))
 
-    def _held(self, put: QueuePut) -> int:
+    def _size_after(self, put: QueuePut) -> int:
         """Return the size that the queue would have after ``put``."""
         try:
-            view = self._slots.of(put.realm, put.queue).view
+            view = self._slots.group_for(put.realm, put.queue).view
         except RelayError:
             return 0  # the batcher reports this error
         return view.queue_bytes(put.realm, put.queue) + len(put.frame) + ROW_BYTES
@@ -62,7 +62,7 @@ class SlotQueues:
     ) -> None:  # fmt: skip
         """Read messages from the local replica."""
         try:
-            slot = self._slots.of(realm, queue)
+            slot = self._slots.group_for(realm, queue)
         except RelayError as error:
             done(error)
         else:
@@ -82,25 +82,25 @@ class SlotQueues:
 
     def _change(self, realm: str, queue: str, operation: PurgeQueue | Pause, done: Callable[..., None]) -> None:
         try:
-            slot = self._slots.of(realm, queue)
+            slot = self._slots.group_for(realm, queue)
         except RelayError as error:
             done(error)
             return
-        slot.line.send(operation, lambda entry, error: done(error if entry is None else entry.result))
+        slot.proposer.send(operation, lambda entry, error: done(error if entry is None else entry.result))
 
 
-def _place_of_put(put: QueuePut) -> tuple[str, str, int]:
+def _locate_put(put: QueuePut) -> tuple[str, str, int]:
     names = len(put.realm) + len(put.queue) + len(put.key) + len(put.ordering_key)
     return put.realm, put.queue, len(put.frame) + 4 * names + ROW_BYTES
 
 
-def _take_put(put: QueuePut, found: QueuePut) -> None:
+def _record_put_result(put: QueuePut, found: QueuePut) -> None:
     put.number, put.repeated, put.error = found.number, found.repeated, found.error
 
 
-def _place_of_settle(settle: QueueSettlement) -> tuple[str, str, int]:
+def _locate_settlement(settle: QueueSettlement) -> tuple[str, str, int]:
     return settle.realm, settle.queue, 4 * (len(settle.realm) + len(settle.queue) + len(settle.reason)) + ROW_BYTES
 
 
-def _take_settle(settle: QueueSettlement, found: QueueSettlement) -> None:
+def _record_settlement_result(settle: QueueSettlement, found: QueueSettlement) -> None:
     settle.error = found.error

@@ -45,14 +45,14 @@ Done = Callable[[RelayError | None], None]
 
 
 class _Batch:
-    """A batch of changes whose result has not been reported yet. ``left`` counts its pending commands."""
+    """A batch of changes whose result has not been reported yet. ``remaining`` counts its pending commands."""
 
-    __slots__ = ("done", "error", "left")
+    __slots__ = ("done", "error", "remaining")
 
     def __init__(self, done: Done) -> None:
         self.done = done
         self.error: RelayError | None = None
-        self.left = 1
+        self.remaining = 1
 
 
 class _Commands:
@@ -62,7 +62,7 @@ class _Commands:
     """
 
     def __init__(self, holder: str, limit: int, frame_bytes_max: int) -> None:
-        self.all = [UpdateSessions(holder, [], [])]
+        self.commands = [UpdateSessions(holder, [], [])]
         self.size = 0
         self._limit = limit
         self._frame_bytes_max = frame_bytes_max
@@ -79,17 +79,17 @@ class _Commands:
         row = SessionRow(
             change.number, change.owner, first, change.parts, [], change.done, change.ends_ms, change.ended
         )  # fmt: skip
-        self._take(size)
-        self.all[-1].rows.append(row)
+        self._reserve(size)
+        self.commands[-1].rows.append(row)
         head = row
         for place, frame in change.messages:
             if len(frame) > self._frame_bytes_max:
                 continue  # too large to replicate, so it stays in memory only
-            if self._take(MESSAGE_BYTES + (0 if id(frame) in self._frames else len(frame))):
+            if self._reserve(MESSAGE_BYTES + (0 if id(frame) in self._frames else len(frame))):
                 row = SessionRow(change.number, messages=[], ends_ms=change.ends_ms)
-                self.all[-1].rows.append(row)
+                self.commands[-1].rows.append(row)
                 self._bytes_left = self._limit - ROW_BYTES - len(frame)
-            frames = self.all[-1].frames
+            frames = self.commands[-1].frames
             at = self._frames.setdefault(id(frame), len(frames))
             if at == len(frames):
                 frames.append(frame)
@@ -97,15 +97,15 @@ class _Commands:
         positions = {} if row is head else {k: v for k, v in change.parts.items() if k.startswith(POSITIONS_PART)}
         if positions:
             head.parts = {name: value for name, value in change.parts.items() if name not in positions}
-            self._take(size)
-            self.all[-1].rows.append(SessionRow(change.number, parts=positions, ends_ms=change.ends_ms))
+            self._reserve(size)
+            self.commands[-1].rows.append(SessionRow(change.number, parts=positions, ends_ms=change.ends_ms))
 
-    def _take(self, size: int) -> bool:
+    def _reserve(self, size: int) -> bool:
         """Reserve ``size`` bytes, and return whether that started a new command."""
-        last = self.all[-1]
+        last = self.commands[-1]
         full = bool(last.rows) and (size > self._bytes_left or len(last.rows) >= PIECE_ITEMS)
         if full:
-            self.all.append(UpdateSessions(last.holder, [], []))
+            self.commands.append(UpdateSessions(last.holder, [], []))
             self._bytes_left, self._frames = self._limit, {}
         self._bytes_left -= size
         self.size += size
@@ -136,7 +136,7 @@ class SlotSessions:
         """The nodes that have announced support for replicated sessions."""
         self._holder = holder
         self._bytes_max = command_bytes_max
-        self._own = own
+        self._local_store = own
         self._unmigrated: dict[int, int] = {}
         """For each session that is still only in the old local store (``own``), its number in that store."""
         self._devices: dict[int, Device] = {}
@@ -146,8 +146,8 @@ class SlotSessions:
         self._batches: deque[_Batch] = deque()
         self._core: ISessionHolder | None = None
         self._orphans = OrphanAdopter(slots, exchange, clock, holder, self._adopted)
-        slots.on_other.append(self._other)
-        exchange.follow(lambda node: None, self._met)
+        slots.on_foreign_entry.append(self._foreign_entry)
+        exchange.follow(lambda node: None, self._node_ready)
 
     def serve(self, core: ISessionHolder) -> OrphanAdopter:
         """Report adopted and lost sessions to ``core``.
@@ -162,7 +162,7 @@ class SlotSessions:
     @property
     def troubled(self) -> bool:
         """Whether there may be orphaned sessions."""
-        return self._orphans.troubled
+        return self._orphans.may_have_orphans
 
     def claim(
         self, device: Device, done: Callable[[OwnedSession | RelayError | None], object], abandoned: int = 0
@@ -178,7 +178,7 @@ class SlotSessions:
 
         Each session remains in that store until it has been replicated.
         """
-        found = () if self._own is None else self._own.take()
+        found = () if self._local_store is None else self._local_store.take()
         self._unmigrated = {self.first + at: each.number for at, each in enumerate(found, 1)}
         return [structs.replace(each, number=self.first + at) for at, each in enumerate(found, 1)]
 
@@ -188,12 +188,12 @@ class SlotSessions:
         self._batches.append(waiting)
         try:
             for slot, command in self._commands(batch, holder or self._holder):
-                waiting.left += 1
+                waiting.remaining += 1
                 unknown = {row.number for row in command.rows if row.number in self._new}
-                slot.line.send(command, partial(self._stored, waiting, command, unknown))
+                slot.proposer.send(command, partial(self._stored, waiting, command, unknown))
         except RelayError as error:
             waiting.error = error
-        self._ended(waiting)
+        self._command_done(waiting)
 
     def _commands(self, batch: Sequence[SessionChange], holder: str) -> Iterator[tuple[SlotGroup, UpdateSessions]]:
         """Yield the commands for a batch, with their groups. Raises ``RelayError``."""
@@ -204,7 +204,7 @@ class SlotSessions:
                 self._devices[each.number] = realm, user, device
                 self._new.add(each.number)
             elif each.ended:
-                self._leave_own(each.number)
+                self._delete_local_copy(each.number)
         known = [each for each in batch if each.number in self._devices]
         limit = min(PIECE_BYTES, self._bytes_max // 2)
         for each in known:
@@ -216,16 +216,16 @@ class SlotSessions:
         refused = None
         for slot, commands in groups.values():
             try:
-                slot.check("", commands.size if any(each.frames for each in commands.all) else 0)
+                slot.check("", commands.size if any(each.frames for each in commands.commands) else 0)
             except RelayError as error:
                 refused = error
                 continue
-            yield from ((slot, each) for each in commands.all)
+            yield from ((slot, each) for each in commands.commands)
         if refused is not None:
             raise refused
 
-    def _met(self, node: int) -> None:
-        about = self._exchange.peers.by_node[node].about
+    def _node_ready(self, node: int) -> None:
+        about = self._exchange.peers.by_node[node].info
         if about is not None and SESSIONS in about.knows and node not in MEMBERS:
             self._readers.add(node)
 
@@ -237,7 +237,7 @@ class SlotSessions:
         """
         if not self._exchange.delivery.knows(SESSIONS):
             raise Unavailable("a node of the cluster runs an earlier version without replicated sessions; upgrade it")
-        if self._orphans.any_held:
+        if self._orphans.any_stored:
             return  # the node that stored the first session has already checked
         status = slot.group.status()
         for node in (*status.voters, *status.learners):
@@ -264,29 +264,29 @@ class SlotSessions:
                     self._devices.pop(row.number, None)
                 if row.ended or (row.first and row.owner is not None):
                     self._new.discard(row.number)
-                    self._leave_own(row.number)
-            self._lost([each for each in entry.result if each not in unknown])
-        self._ended(batch)
+                    self._delete_local_copy(row.number)
+            self._sessions_lost([each for each in entry.result if each not in unknown])
+        self._command_done(batch)
 
-    def _ended(self, batch: _Batch) -> None:
-        batch.left -= 1
-        while self._batches and not self._batches[0].left:
+    def _command_done(self, batch: _Batch) -> None:
+        batch.remaining -= 1
+        while self._batches and not self._batches[0].remaining:
             first = self._batches.popleft()
             first.done(first.error)
 
-    def _leave_own(self, number: int) -> None:
+    def _delete_local_copy(self, number: int) -> None:
         before = self._unmigrated.pop(number, None)
-        if before is not None and self._own is not None:
-            self._own.change([SessionChange(before, ended=True)], lambda error: None)
+        if before is not None and self._local_store is not None:
+            self._local_store.change([SessionChange(before, ended=True)], lambda error: None)
 
     # --- other holders ----------------------------------------------------------------------------------------------
 
-    def _other(self, slot: SlotGroup, entry: AppliedEntry) -> None:
+    def _foreign_entry(self, slot: SlotGroup, entry: AppliedEntry) -> None:
         operation = None if entry.command is None else entry.command.operation
         if type(operation) is AdoptSessions:
-            self._lost(entry.result)
+            self._sessions_lost(entry.result)
 
-    def _lost(self, numbers: Sequence[int]) -> None:
+    def _sessions_lost(self, numbers: Sequence[int]) -> None:
         assert self._core is not None
         for number in numbers:
             if self._devices.pop(number, None) is not None:

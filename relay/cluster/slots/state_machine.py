@@ -16,7 +16,7 @@ from relay.interfaces import IFileReplicaMachine
 from relay.interfaces.records import LastValue, Publication
 from relay.interfaces.slot_commands import Appends, Operation, SetLastValues, values_of
 
-Told = Callable[[str, str, str, Publication], object]
+OnPublication = Callable[[str, str, str, Publication], object]
 """A callback that receives the realm, channel, epoch and publication for each stored publication.
 
 It returns False if the channel has no local subscribers. The caller may then skip the channel's other publications,
@@ -31,7 +31,7 @@ class SlotMachine:
     ``told`` is called with each publication, in offset order. ``on_applied`` is called with every entry.
     """
 
-    def __init__(self, view: ReplicaStore, told: Told, now_s: Callable[[], float]) -> None:
+    def __init__(self, view: ReplicaStore, told: OnPublication, now_s: Callable[[], float]) -> None:
         self.view = view
         self.on_applied: Callable[[AppliedEntry], object] | None = None
         self.on_restored: list[Callable[[], object]] = []
@@ -42,16 +42,16 @@ class SlotMachine:
         self.on_executed: Callable[[Operation], object] | None = None
         """Called with each operation that was executed."""
         self._snapshot = b""
-        self._again: Callable[[], object] | None = None
-        self._told = told
+        self._on_drained: Callable[[], object] | None = None
+        self._on_publication = told
         self._now_s = now_s
-        self._place = view.place
-        self._alone_since: float | None = now_s()
+        self._opened_index = view.place
+        self._leaderless_since: float | None = now_s()
 
     @property
-    def alone_s(self) -> float:
+    def leaderless_s(self) -> float:
         """The seconds for which no leader has been known."""
-        return 0.0 if self._alone_since is None else self._now_s() - self._alone_since
+        return 0.0 if self._leaderless_since is None else self._now_s() - self._leaderless_since
 
     @property
     def size_bytes(self) -> int:
@@ -61,13 +61,13 @@ class SlotMachine:
     @property
     def needed_index(self) -> int:
         """The log index that a replacement for a damaged store must have reached, or 0 if no replacement is needed."""
-        return max(1, self._place) if self.view.needs_copy else 0
+        return max(1, self._opened_index) if self.view.needs_copy else 0
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[object]:
         """Queue entries for the store. Their results go to ``on_applied`` once they are visible to reads."""
         for entry in entries:
-            if entry.index > self._place:  # otherwise it is being replayed after a restart
-                self._place = entry.index
+            if entry.index > self._opened_index:  # otherwise it is being replayed after a restart
+                self._opened_index = entry.index
                 self.view.apply(entry.index, entry.data, self._applied)
         return (None,) * len(entries)
 
@@ -75,12 +75,12 @@ class SlotMachine:
         """Return whether the store can take more entries. If not, call ``again`` once it has caught up."""
         if not self.view.crowded and not self.view.needs_copy:
             return True
-        self._again = again
+        self._on_drained = again
         return False
 
     def _applied(self, entry: AppliedEntry) -> None:
-        if self._again is not None and not self.view.crowded:
-            again, self._again = self._again, None
+        if self._on_drained is not None and not self.view.crowded:
+            again, self._on_drained = self._on_drained, None
             again()
         if self.view.damage:
             return  # ``on_restored`` reports the gap
@@ -91,7 +91,7 @@ class SlotMachine:
             if each.error is None and not each.repeated and (each.retained or place not in unheard):
                 for offset, frame in enumerate((each.frame, *each.more), each.offset):
                     publication = Publication(offset, each.at_ms, each.expires_ms, frame, each.retained)
-                    if self._told(each.realm, each.channel, each.epoch, publication) is False:
+                    if self._on_publication(each.realm, each.channel, each.epoch, publication) is False:
                         unheard.add(place)
                         break
         values = command.operation if entry.taken and command else None
@@ -127,7 +127,7 @@ class SlotMachine:
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the store with a snapshot, unless the store is undamaged and at least as new as the snapshot."""
-        self._place, replaced = self.view.restore(chunks, self._place)
+        self._opened_index, replaced = self.view.restore(chunks, self._opened_index)
         if replaced:
             for each in self.on_restored:
                 each()
@@ -139,8 +139,8 @@ class SlotMachine:
     def leader_changed(self, leader: int, term: int, leading: bool) -> None:
         """Track how long there has been no leader, and call ``on_leader``."""
         if leader:
-            self._alone_since = None
-        elif self._alone_since is None:
-            self._alone_since = self._now_s()
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = self._now_s()
         if self.on_leader is not None:
             self.on_leader()

@@ -60,7 +60,7 @@ class ReplicaSupervisor:
         self._steady_s = steady_s
         self._verify_at_s = 0.0
         self._audit_at_s = 0.0
-        self._audit_wanted = True
+        self._audit_due = True
         self._changed = False  # since the last audit
         self._busy = False  # one of this object's commands is in flight
         self._reported = 0  # the index of the audit for which this node last reported
@@ -107,7 +107,7 @@ class ReplicaSupervisor:
         view, now_s = self._view, self._steady_s()
         if view.damage:
             self._proposer.abandon(REBUILDING)
-            self._audit_wanted, self._undecided = True, False
+            self._audit_due, self._undecided = True, False
             return
         if now_s >= self._verify_at_s:
             self._verify_at_s = now_s + VERIFY_S
@@ -119,8 +119,8 @@ class ReplicaSupervisor:
         if digest is not None and digest[0] != self._reported and self._group.node in self._group.status().voters:
             self._reported = digest[0]
             self._propose(ReportDigest(self._group.node, *digest))
-        elif self._audit_wanted or (self._group.leading and self._changed and now_s >= self._audit_at_s):
-            self._audit_wanted = False
+        elif self._audit_due or (self._group.leading and self._changed and now_s >= self._audit_at_s):
+            self._audit_due = False
             self._propose(Audit(now_ms))
         elif self._group.leading and view.time_ms > now_ms + CLOCKS_CORRECTED_MS:
             self._propose(AdvanceTime(now_ms))
@@ -144,7 +144,7 @@ class ReplicaSupervisor:
         def done(entry: AppliedEntry | None, error: RelayError | None) -> None:
             self._busy = False
             if error is not None and type(operation) is not AdvanceTime:
-                self._audit_wanted = True
+                self._audit_due = True
 
         self._busy = True
         self._proposer.send(operation, done)

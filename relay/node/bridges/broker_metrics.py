@@ -17,11 +17,11 @@ class BrokerCollector(Collector):
     """
 
     def __init__(self, what: str, routes: Sequence[ReconnectingService]) -> None:
-        self._what = what
+        self._kind = what
         self._routes = routes
 
     def collect(self) -> Iterator[Metric]:
-        name, labels = f"relay_{self._what}", ["kind", "route"]
+        name, labels = f"relay_{self._kind}", ["kind", "route"]
         up = GaugeMetricFamily(f"{name}_up", "1 while the route is connected to its broker.", labels=labels)
         failed = CounterMetricFamily(f"{name}_failures", "Connection failures and rejected writes.", labels=labels)
         delivered = CounterMetricFamily(f"{name}_delivered", "Messages forwarded.", labels=labels)
@@ -35,4 +35,4 @@ class BrokerCollector(Collector):
             waiting.add_metric(which, counts.waiting)
             for reason, count in sorted(counts.dropped.items()):
                 dropped.add_metric([*which, reason], count)
-        yield from (up, failed) if self._what == "bus" else (up, failed, delivered, waiting, dropped)
+        yield from (up, failed) if self._kind == "bus" else (up, failed, delivered, waiting, dropped)

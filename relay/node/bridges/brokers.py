@@ -52,10 +52,12 @@ class BridgeService(NodeService):
         self._sources: list[Source] = []
         self._sinks: list[Sink] = []
         self._outboxes: dict[str, OutboxFeed] = {}
-        self._keep: Callable[[str, BrokerRecord, str], None] = self._take if node.owns_data else self._hand_over
-        if node.place is not None:
+        self._enqueue: Callable[[str, BrokerRecord, str], None] = (
+            self._store_record if node.owns_data else self._forward_to_primary
+        )
+        if node.worker is not None:
             self._work().register(
-                "bridged", tuple[str, BrokerRecord, str], lambda worker, told, answer: self._take(*told)
+                "bridged", tuple[str, BrokerRecord, str], lambda worker, told, answer: self._store_record(*told)
             )
         for number, bridge in enumerate(node.config.bridges):
             for sink in bridge.sinks:
@@ -88,7 +90,7 @@ class BridgeService(NodeService):
         if config.channel:
             core.router.channels.groups.tap(partial(self._published, config.name, outgoing))
         elif config.events:
-            node[WebhookService].add_observer(partial(self._occurred, config.name, outgoing))
+            node[WebhookService].add_observer(partial(self._lifecycle_event, config.name, outgoing))
         if not node.owns_data:
             return
         bell, counts = Wakeup(node.reactor), DeliveryCounts()
@@ -107,17 +109,17 @@ class BridgeService(NodeService):
     def _published(self, sink: str, outgoing: RecordExporter, realm: str, event: Message) -> None:
         record = outgoing.published(realm, event)
         if record is not None:
-            self._keep(sink, record, sender_of(event))
+            self._enqueue(sink, record, sender_of(event))
 
-    def _occurred(self, sink: str, outgoing: RecordExporter, occurrence: LifecycleEvent) -> None:
+    def _lifecycle_event(self, sink: str, outgoing: RecordExporter, occurrence: LifecycleEvent) -> None:
         record = outgoing.occurred(in_trace(occurrence))
         if record is not None:
-            self._take(sink, record, client_of(occurrence.user, occurrence.session))
+            self._store_record(sink, record, client_of(occurrence.user, occurrence.session))
 
-    def _take(self, sink: str, record: BrokerRecord, client: str) -> None:
+    def _store_record(self, sink: str, record: BrokerRecord, client: str) -> None:
         self._outboxes[sink].add(record, _now_ms(), client)
 
-    def _hand_over(self, sink: str, record: BrokerRecord, client: str) -> None:
+    def _forward_to_primary(self, sink: str, record: BrokerRecord, client: str) -> None:
         self._work().notify(0, "bridged", (sink, record, client))
 
     def _work(self) -> Any:

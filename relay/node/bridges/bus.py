@@ -16,11 +16,11 @@ from relay.core.collaborators import HubCollaborators
 from relay.node.bridges.broker_metrics import BrokerCollector
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
-from relay.node.cluster.status import LeaderlessStatus, others
+from relay.node.cluster.status import LeaderlessStatus, describe_peers
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 
-TOLD_S: Final = 0.5
+ACK_WAIT_S: Final = 0.5
 FEATURE: Final = "nodes-by-bus"
 """The feature name that is announced to clients in the handshake response (welcome).
 
@@ -31,18 +31,18 @@ It tells them that the nodes share messages and presence, but no stored data.
 class BusService(LeaderlessStatus, NodeService):
     """Links this node to other nodes through a message broker. Runs when the ``bus`` section is configured."""
 
-    together = "are on a bus"
+    relation_phrase = "are on a bus"
 
     def __init__(self, node: NodeServices) -> None:
         config, core = node.config.bus, node[CoreService]
         assert config is not None
         self._group = config.group
-        options = options_for(config.messages, TOLD_S, node.config.limits.frame_bytes_max)
+        options = options_for(config.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         # Buffer events for a silent node for as long as its link stays open.
         options = attrs.evolve(options, silent_s=config.silent_s)
         number = 1 + int.from_bytes(os.urandom(6), "big")
         site = ConnectionParams(node.reactor, config, "bus", core.node_id)
-        self._bus = BusConnection(config, site, module_of(config.kind), number, options.room)
+        self._bus = BusConnection(config, site, module_of(config.kind), number, options.send_buffer_bytes)
         self._connector = NodeConnector(node, number, number, self._bus.links, options, features=(FEATURE,))
         self._exchange = self._connector.exchange
         self._bus.links.use(self._exchange.peers)
@@ -54,10 +54,10 @@ class BusService(LeaderlessStatus, NodeService):
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
         return self._connector.extend(found)
 
-    def seen(self) -> ClusterShown:
+    def describe_cluster(self) -> ClusterShown:
         """Describe the nodes on the bus for the admin API."""
         own = NodeSeen(node=str(self._bus.links.node), up=self._bus.up, here=True)
-        return ClusterShown(by="bus", name=self._group, nodes=(own, *others(self._exchange)))
+        return ClusterShown(by="bus", name=self._group, nodes=(own, *describe_peers(self._exchange)))
 
     # --- IService -----------------------------------------------------------------------------------------------------
 

@@ -26,12 +26,12 @@ from relay.interfaces.problems import Problem
 from relay.node.bridges.redis_stores import RedisStorageService
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
-from relay.node.cluster.status import LeaderlessStatus, others
+from relay.node.cluster.status import LeaderlessStatus, describe_peers
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.wire.names import is_pattern
 
-TOLD_S: Final = 0.2
+ACK_WAIT_S: Final = 0.2
 FEATURE: Final = "nodes-by-redis"
 """The feature name that is announced to clients in the handshake response (welcome).
 
@@ -46,7 +46,7 @@ class RedisService(LeaderlessStatus, NodeService):
         users: The Redis user directory, or None if ``redis.users`` is not set.
     """
 
-    together = "share a Redis"
+    relation_phrase = "share a Redis"
 
     def __init__(self, node: NodeServices) -> None:
         config = node.config.redis
@@ -81,8 +81,8 @@ class RedisService(LeaderlessStatus, NodeService):
         client, history = stores.client, stores.history
         assert history is not None
         place = RedisHistorySubscriber(
-            history, self._core.router.histories.told, self._followed, node.reactor, lambda: int(time.time() * 1000),
-            history.partition, config.silent_s,
+            history, self._core.router.histories.told, self._followed_channels, node.reactor,
+            lambda: int(time.time() * 1000), history.partition, config.silent_s,
         )  # fmt: skip
 
         def heard(content: bytes) -> None:
@@ -95,15 +95,15 @@ class RedisService(LeaderlessStatus, NodeService):
 
         self._shards = ShardSubscriber(client, history.partition_channels, heard, place.set_subscribed, node.reactor)
         connect = partial(client.connect, cluster_prefix(stores.names))
-        options = options_for(config.messages, TOLD_S, node.config.limits.frame_bytes_max)
+        options = options_for(config.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         # The number is unique to this run of the process, so a copied data directory causes no conflict.
         number = int.from_bytes(os.urandom(6), "big")
         return RedisTransport(
-            number, connect, stores.names, node.reactor, os.urandom, options.room, config.silent_s,
+            number, connect, stores.names, node.reactor, os.urandom, options.send_buffer_bytes, config.silent_s,
             config.nodes_max, {history.broadcast_channel.encode(): heard}, hears,
         )  # fmt: skip
 
-    def _followed(self, known: Iterable[ChannelKey]) -> Iterator[ChannelKey]:
+    def _followed_channels(self, known: Iterable[ChannelKey]) -> Iterator[ChannelKey]:
         """Yield the realm and name of each channel that has a Redis history and local subscribers."""
         hub = self._core.hub
         for name, realm in hub.realms.items():
@@ -118,17 +118,17 @@ class RedisService(LeaderlessStatus, NodeService):
 
     def _connect(self, links: RedisTransport, node: NodeServices) -> NodeConnector:
         """Create the message exchange on top of ``links``."""
-        options = options_for(self._config.messages, TOLD_S, node.config.limits.frame_bytes_max)
+        options = options_for(self._config.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         connector = NodeConnector(node, links.node, links.node, links, options, features=(FEATURE,))
         links.use(connector.exchange.peers)
         return connector
 
-    def seen(self) -> ClusterShown:
+    def describe_cluster(self) -> ClusterShown:
         """Return a description, for the admin API, of the nodes that share this Redis server."""
         if self._exchange is None or self._links is None:
             return ClusterShown(by="alone")
         own = NodeSeen(node=str(self._links.node), up=self._stores.client.up, here=True)
-        return ClusterShown(by="redis", name=self._config.prefix, nodes=(own, *others(self._exchange)))
+        return ClusterShown(by="redis", name=self._config.prefix, nodes=(own, *describe_peers(self._exchange)))
 
     def problems(self) -> Iterator[Problem]:
         """Report a problem if Redis answers commands but the node cannot subscribe, for example because of an ACL."""

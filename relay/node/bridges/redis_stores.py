@@ -106,9 +106,9 @@ def client_for(config: Redis, reactor: Any, writes: bool = True) -> RedisClient:
         username=config.username, password=str(config.password), database=config.database, timeout_s=config.silent_s,
         primary=writes or bool(config.sentinels),
     )  # fmt: skip
-    return RedisClient(entries, server, login, _where(config), reactor)
+    return RedisClient(entries, server, login, _describe_server(config), reactor)
 
 
-def _where(config: Redis) -> str:
+def _describe_server(config: Redis) -> str:
     """Describe the Redis server for log messages."""
     return f"{config.service} of {', '.join(config.sentinels)}" if config.sentinels else config.address

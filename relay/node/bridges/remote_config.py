@@ -46,7 +46,7 @@ class RemoteConfig:
         self._copy = Path(central_copy(data, section.config_key))
         self._keys = keys
         self._apply = apply
-        self._refused: bytes | None = None
+        self._rejected_text: bytes | None = None
 
     @property
     def has_copy(self) -> bool:
@@ -59,11 +59,11 @@ class RemoteConfig:
         Raise ``Unavailable`` if it cannot be fetched.
         """
         try:
-            await self.take()
+            await self.refresh()
         except ConfigError as error:
             log.error("the node keeps its configuration, as the new one has an error: {error}", error=str(error))
 
-    async def take(self) -> None:
+    async def refresh(self) -> None:
         """Fetch the key and apply it if it has changed.
 
         Raises:
@@ -75,16 +75,16 @@ class RemoteConfig:
             raise Unavailable(f"there is no key {self._key}")
         try:
             before = self._copy.read_bytes() if self.has_copy else None
-            if text in (before, self._refused):
+            if text in (before, self._rejected_text):
                 return
             self._write(text)
             try:
                 self._apply()
             except ConfigError as error:
-                self._refused = text
+                self._rejected_text = text
                 self._write(before)
                 raise ConfigError(str(error).replace(str(self._copy), self._key)) from None
-            self._refused = None
+            self._rejected_text = None
         except OSError as error:
             raise Unavailable(f"{error.filename or self._copy}: {error.strerror}") from None
 
@@ -111,7 +111,7 @@ def fetch_at_start(section: Registry, data: str, apply: Callable[[], object]) ->
     remote_config, why = RemoteConfig(section, data, keys, apply), ""
     for _ in section.addresses:
         try:
-            run(remote_config.take())
+            run(remote_config.refresh())
         except Unavailable as error:
             why = f"registry.config_key: {error}"
         except ConfigError as error:

@@ -43,18 +43,18 @@ class TracingService(NodeService):
     def startService(self) -> None:
         """Start tracing. All of the node's procedures have been registered when this is called."""
         super().startService()
-        self._use(self._node.config.tracing)
+        self._apply_config(self._node.config.tracing)
 
     def stopService(self) -> Deferred[Any] | None:
         """Flush pending spans, with a short timeout."""
         super().stopService()
-        self._use(None)
+        self._apply_config(None)
         return DeferredList(self._ending) if self._ending else None
 
     def reconfigure(self, config: Config) -> None:
         """Apply a new collector or sampling rate."""
         if self.running:
-            self._use(config.tracing)
+            self._apply_config(config.tracing)
 
     def tick(self, now_s: float) -> None:
         """Renew the per-second allowance of traces, and end spans that have been open for too long."""
@@ -65,7 +65,7 @@ class TracingService(NodeService):
         """Return two counts: the spans that a collector accepted, and the spans that were lost."""
         return sum(each.counts[0] for each in self._pipelines), sum(each.counts[1] for each in self._pipelines)
 
-    def _use(self, config: Tracing | None) -> None:
+    def _apply_config(self, config: Tracing | None) -> None:
         if config != self._config:
             self._change(config)
         webhooks = self._node[WebhookService].webhooks
@@ -82,7 +82,7 @@ class TracingService(NodeService):
             from relay.bridges.otel.exporter import OtlpPipeline  # only needed with tracing
             from relay.bridges.otel.spans import SpanRecorder
 
-            reactor, place = self._node.reactor, self._node.place
+            reactor, place = self._node.reactor, self._node.worker
             process = core.node_id if place is None else f"{core.node_id}.{place.number}"
             self._pipelines.append(OtlpPipeline(config, reactor, reactor, process, release()))
             self._spans = SpanRecorder(config, self._pipelines[-1], core.hub, random.random)

@@ -31,12 +31,12 @@ class WebhookService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self.webhooks: WebhookDispatcher | None = None
-        self._others: list[Callable[[LifecycleEvent], None]] = []
+        self._observers: list[Callable[[LifecycleEvent], None]] = []
         self.reconfigure(node.config)
 
     def add_observer(self, take: Callable[[LifecycleEvent], None]) -> None:
         """Register another observer of lifecycle events. With several workers, it is called in the primary worker."""
-        self._others.append(take)
+        self._observers.append(take)
         self.reconfigure(self._node.config)
 
     def startService(self) -> None:
@@ -61,8 +61,8 @@ class WebhookService(NodeService):
         if not self._node.owns_data:
             from relay.node.workers.links import WorkerLinkService
 
-            tell = partial(WorkerLinkService.occurred, self._node)
-            core.hub.on_lifecycle_event = tell if config.webhooks or self._others else None
+            tell = partial(WorkerLinkService.forward_event, self._node)
+            core.hub.on_lifecycle_event = tell if config.webhooks or self._observers else None
             return
         if self.webhooks is not None:
             self.webhooks.reconfigure(config.webhooks)
@@ -77,13 +77,13 @@ class WebhookService(NodeService):
             )  # fmt: skip
             if self.running:
                 self.webhooks.startService()
-        takers = [*self._others, *([self.webhooks.enqueue] if self.webhooks else ())]
+        takers = [*self._observers, *([self.webhooks.enqueue] if self.webhooks else ())]
         hub = core.hub
-        hub.on_lifecycle_event = partial(_tell, takers) if len(takers) > 1 else next(iter(takers), None)
+        hub.on_lifecycle_event = partial(_notify, takers) if len(takers) > 1 else next(iter(takers), None)
 
-    def shown(self) -> tuple[WebhookShown, ...]:
+    def describe_webhooks(self) -> tuple[WebhookShown, ...]:
         """Describe all webhooks for the admin API."""
-        return tuple(map(_shown, self.webhooks or ()))
+        return tuple(map(_describe, self.webhooks or ()))
 
     def retry_now(self, realm: str, name: str) -> None:
         """Send a webhook's pending events now, without waiting for the retry delay."""
@@ -92,12 +92,12 @@ class WebhookService(NodeService):
                 each.retry_now()
 
 
-def _tell(takers: list[Callable[[LifecycleEvent], None]], occurrence: LifecycleEvent) -> None:
+def _notify(takers: list[Callable[[LifecycleEvent], None]], occurrence: LifecycleEvent) -> None:
     for take in takers:
         take(occurrence)
 
 
-def _shown(webhook: WebhookSender) -> WebhookShown:
+def _describe(webhook: WebhookSender) -> WebhookShown:
     config, counts, rests_s = webhook.config, webhook.counts, webhook.pause_remaining_s
     return WebhookShown(
         webhook=config.name, url=without_secrets(config.url), realm=config.realm, events=config.events,

@@ -68,10 +68,10 @@ def _broker(path: str, broker: Broker) -> Iterator[str]:
         for name in ("ca", "certificate", "key"):
             if (file := getattr(broker.tls, name)) and not os.access(file, os.R_OK):
                 yield f"{path}.tls.{name}: {file} cannot be read"
-        yield from _of_others(f"{path}.tls", broker.tls, broker.kind)
+        yield from _inapplicable_settings(f"{path}.tls", broker.tls, broker.kind)
     if broker.kind == "nats" and broker.credentials:
         yield from _credentials(f"{path}.credentials", broker.credentials)
-    yield from _of_others(path, broker, broker.kind)
+    yield from _inapplicable_settings(path, broker, broker.kind)
 
 
 def _credentials(path: str, file: str) -> Iterator[str]:
@@ -86,7 +86,7 @@ def _credentials(path: str, file: str) -> Iterator[str]:
         yield f"{path}: {error}"
 
 
-def _of_others(path: str, section: Broker | BrokerTls | Route, kind: str) -> Iterator[str]:
+def _inapplicable_settings(path: str, section: Broker | BrokerTls | Route, kind: str) -> Iterator[str]:
     for field in msgspec.structs.fields(section):
         value = getattr(section, field.name)
         if kind not in ONLY.get(field.name, (kind,)) and value not in (field.default, {}):
@@ -94,7 +94,7 @@ def _of_others(path: str, section: Broker | BrokerTls | Route, kind: str) -> Ite
 
 
 def _route(path: str, route: Route, kind: str) -> Iterator[str]:
-    yield from _of_others(path, route, kind)
+    yield from _inapplicable_settings(path, route, kind)
     if route.retry_s_min > route.retry_s_max:
         yield f"{path}.retry_s_min: {route.retry_s_min} is more than retry_s_max, which is {route.retry_s_max}"
     checks: dict[str, Callable[[str], object]] = {"realm": check_name}

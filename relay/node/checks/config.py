@@ -46,8 +46,8 @@ def problems(config: Config) -> list[str]:
     checks = (
         check_listeners, check_anonymous, check_certificates, check_authentication, check_channels, check_queues,
         check_schedules, check_webhooks, check_cluster, check_redis, check_mesh, check_registry, check_tracing,
-        check_limits, _workers, _proxy, _others, check_turn, _tunnels, _brokers, _due_cluster, check_majula,
-        _teleport_servers, _standby_listeners,
+        check_limits, _workers, _proxy, _check_miscellaneous, check_turn, _tunnels, _brokers, _due_cluster,
+        check_majula, _teleport_servers, _standby_listeners,
         check_log_export,
     )  # fmt: skip
     for each in checks:
@@ -110,7 +110,7 @@ def _tunnels(config: Config) -> Iterator[str]:
         yield from check.problems(config, config.tunnels)
 
 
-def _others(config: Config) -> Iterator[str]:
+def _check_miscellaneous(config: Config) -> Iterator[str]:
     if config.reactor not in ("auto", "uv"):
         known = {"auto", "uv", *(each.shortName for each in getReactorTypes())}
         if config.reactor not in known:

@@ -36,14 +36,14 @@ from relay.wire.names import check_name
 
 OWN_PATHS: Final = ("/", "/healthz", "/readyz", "/metrics", "/relay.js", "/relay-queues.js")
 """The paths that the HTTP server itself uses. They cannot be used as the WebSocket path."""
-Place = tuple[str, str, str]
+BindAddress = tuple[str, str, str]
 """An address as a tuple: its kind (such as ``tcp``), port and interface."""
 
 
 def check_listeners(config: Config) -> Iterator[str]:
     """Check each listener's settings, and that no two listeners have the same name or address."""
     labels: dict[str, int] = {}
-    places: dict[Place, int] = {}
+    places: dict[BindAddress, int] = {}
     if not config.listeners:
         yield "listeners: at least one listener is needed"
     for index, listener in enumerate(config.listeners):
@@ -61,11 +61,11 @@ def check_listeners(config: Config) -> Iterator[str]:
             place = (found.kind, found.options["port"], found.interface)
             first = places.setdefault(place, index)
             if first != index and found.kind == "udp":
-                yield from _shared(config, index, first)
+                yield from _check_shared_udp(config, index, first)
             elif first != index:
                 yield f"{path}.address: {listener.address} is the address of listeners[{first}] too"
             elif not listener.reuse_port:
-                yield from _covered(path, listener.address, place, places)
+                yield from _check_port_overlap(path, listener.address, place, places)
         if listener.reuse_port and found.kind not in ("tcp", "tcp6", "udp"):
             yield f"{path}.reuse_port: needs a tcp, tcp6 or udp address, not {listener.address}"
         if found.kind == EXTERNAL:
@@ -74,9 +74,9 @@ def check_listeners(config: Config) -> Iterator[str]:
         elif listener.transport != "stun" and (listener.transport == "stream") is (found.kind == "udp"):
             wanted = "udp:HOST:PORT" if found.kind != "udp" else "one for streams, such as tcp:8000"
             yield f"{path}.address: transport {listener.transport} needs {wanted}, the address is {listener.address}"
-        yield from _spoken(listener, path)
+        yield from _check_protocols(listener, path)
         yield from _dialects(listener, path)
-        yield from _carried(listener, path)
+        yield from _check_datagram_transport(listener, path)
         yield from _signaling(listener, path)
 
 
@@ -95,7 +95,7 @@ def check_turn(config: Config) -> Iterator[str]:
             yield "direct.turn: has no effect without a listener with transport: stun"
 
 
-def _both_versions() -> bool:
+def _is_dual_stack() -> bool:
     """Return whether IPv6 sockets also accept IPv4 connections, which is the default on Linux."""
     try:
         return Path("/proc/sys/net/ipv6/bindv6only").read_text().strip() == "0"
@@ -103,7 +103,7 @@ def _both_versions() -> bool:
         return False
 
 
-def _covered(path: str, address: str, mine: Place, places: dict[Place, int]) -> Iterator[str]:
+def _check_port_overlap(path: str, address: str, mine: BindAddress, places: dict[BindAddress, int]) -> Iterator[str]:
     """Report listeners that conflict because they have the same port and one of them binds all interfaces.
 
     A ``tcp6`` listener on all interfaces also binds the IPv4 addresses.
@@ -112,7 +112,7 @@ def _covered(path: str, address: str, mine: Place, places: dict[Place, int]) -> 
     for (other, its_port, its_interface), index in places.items():
         if its_port != port or "udp" in (kind, other) or (other, its_interface) == (kind, interface):
             continue
-        if kind != other and not _both_versions():
+        if kind != other and not _is_dual_stack():
             continue
         if (other == "tcp6" and not its_interface) or (kind == "tcp6" and not interface):
             yield (
@@ -123,7 +123,7 @@ def _covered(path: str, address: str, mine: Place, places: dict[Place, int]) -> 
             yield f"{path}.address: {address} and listeners[{index}] conflict: one of them binds all interfaces"
 
 
-def _shared(config: Config, index: int, first: int) -> Iterator[str]:
+def _check_shared_udp(config: Config, index: int, first: int) -> Iterator[str]:
     """Check listeners that share a UDP address.
 
     Sharing is allowed only if they use different transports and the node runs as a single process.
@@ -139,11 +139,11 @@ def _shared(config: Config, index: int, first: int) -> Iterator[str]:
         yield f"{taken}; give each of them a name"
 
 
-def _is_own(path: str) -> bool:
+def _is_builtin_path(path: str) -> bool:
     return path in OWN_PATHS or path.startswith("/api/")
 
 
-def _spoken(listener: Listener, path: str) -> Iterator[str]:
+def _check_protocols(listener: Listener, path: str) -> Iterator[str]:
     """Check a listener's protocols and their settings, and its lists of networks."""
     if len(set(listener.protocols)) != len(listener.protocols):
         yield f"{path}.protocols: a protocol is given twice"
@@ -163,7 +163,7 @@ def _spoken(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.http: has no effect without http in {path}.protocols"
     if listener.http.files and not Path(listener.http.files).is_dir():
         yield f"{path}.http.files: there is no directory {listener.http.files}"
-    if {"http", "websocket"} <= set(listener.protocols) and _is_own(listener.websocket.path):
+    if {"http", "websocket"} <= set(listener.protocols) and _is_builtin_path(listener.websocket.path):
         yield f"{path}.websocket.path: {listener.websocket.path} is used by http; choose another path, such as /ws"
     if listener.secure is not None and listener.tls is not None:
         yield f"{path}.secure: the listener has tls already; use one of the two"
@@ -244,7 +244,7 @@ def _signaling(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.websocket.path: /ws is used by {SIGNALING}; choose another path, or remove websocket"
 
 
-def _carried(listener: Listener, path: str) -> Iterator[str]:
+def _check_datagram_transport(listener: Listener, path: str) -> Iterator[str]:
     """Check that a datagram transport supports the listener's protocols and has the settings it needs."""
     transport = listener.transport
     if transport != "kcp" and listener.kcp is not None:

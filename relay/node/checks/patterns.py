@@ -28,14 +28,14 @@ def foreign_wildcards(value: object, path: Path = (), is_pattern: bool = False) 
     elif isinstance(value, tuple):
         for index, each in enumerate(value):
             yield from foreign_wildcards(each, (*path, index), is_pattern)
-    elif is_pattern and isinstance(value, str) and (meant := _meant(value)):
+    elif is_pattern and isinstance(value, str) and (meant := _translate_pattern(value)):
         yield (
             f"{dotted(path)}: `{value}` is taken literally, because the only wildcards are `*` and `**` as whole "
             f"segments between dots; did you mean `{meant}`?"
         )
 
 
-def _meant(pattern: str) -> str:
+def _translate_pattern(pattern: str) -> str:
     """Translate a NATS, AMQP, MQTT or shell pattern to relay's syntax. Return "" if it has no such wildcards."""
     if not any(re.search(r"(^|[:/])[>#+]($|[:/])|[^*]\*|\*[^*]", each) for each in pattern.split(".")):
         return ""

@@ -25,7 +25,7 @@ TRIES_MAX: Final = 100
 """How many ports to try when looking for a free one to suggest."""
 
 
-def moved(config: Config, ports: Iterable[str]) -> Config:
+def with_port_overrides(config: Config, ports: Iterable[str]) -> Config:
     """Return ``config`` with the ``--port`` options applied.
 
     Args:
@@ -39,7 +39,7 @@ def moved(config: Config, ports: Iterable[str]) -> Config:
         name, _, text = each.rpartition("=")
         if not text.isdecimal() or int(text) > PORT_MAX:
             raise ConfigError(f"--port {each}: expected a port from 0 to {PORT_MAX}, or NAME=PORT")
-        index = _called(config, name)
+        index = _find_listener(config, name)
         if index is None:
             names = ", ".join(listener.label for listener in listeners if _port(listener))
             raise ConfigError(f"--port {each}: no such listener has a port; choose from: {names or 'none'}")
@@ -48,7 +48,7 @@ def moved(config: Config, ports: Iterable[str]) -> Config:
     return msgspec.structs.replace(config, listeners=tuple(listeners))
 
 
-def _called(config: Config, name: str) -> int | None:
+def _find_listener(config: Config, name: str) -> int | None:
     """Return the index of the listener called ``name``. If ``name`` is empty, prefer the first HTTP listener."""
     with_port = [index for index, each in enumerate(config.listeners) if _port(each)]
     if name:
@@ -78,7 +78,7 @@ def ports(config: Config) -> Iterator[str]:
 
     Ports that are already in use are reported first, together with free ports to use instead.
     """
-    page = _called(config, "")
+    page = _find_listener(config, "")
     wanted = {_port(each) for each in config.listeners}
     taken, free, others = [], [], []
     for index, listener in enumerate(config.listeners):
@@ -123,7 +123,7 @@ def _try(listener: Listener, port: int) -> OSError | None:
 # --- folders --------------------------------------------------------------------------------------------------------
 
 
-def folders(config: Config) -> Iterator[tuple[str, bool]]:
+def unwritable_directories(config: Config) -> Iterator[tuple[str, bool]]:
     """Yield ``(message, for_all_users)`` for each directory that the node cannot write to.
 
     ``for_all_users`` is true if the path is missing or is not a directory, and false if this user lacks permission.

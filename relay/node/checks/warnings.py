@@ -43,10 +43,10 @@ def advise(config: Config, path: str | None = None) -> None:
 
 def notes(config: Config) -> Iterator[tuple[str, bool]]:
     """Yield ``(text, is_warning)`` for each remark about ``config``. A remark that is not a warning is only a hint."""
-    for sentence in _refused(config):
+    for sentence in _anonymous_disabled(config):
         yield sentence, True
-    if _proofs(config):
-        for sentence in anonymous_name_warnings(config, _proofs(config)[0]):
+    if _auth_settings(config):
+        for sentence in anonymous_name_warnings(config, _auth_settings(config)[0]):
             yield sentence, True
     for sentence in (*_private_channels(config), *foreign_wildcards(config)):
         yield sentence, True
@@ -56,7 +56,7 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
         yield sentence, anonymous
 
 
-def _refused(config: Config) -> Iterator[str]:
+def _anonymous_disabled(config: Config) -> Iterator[str]:
     """Warn if configuring another authentication method has implicitly turned off anonymous access.
 
     Without another method, anonymous access is on by default.
@@ -71,7 +71,7 @@ def _refused(config: Config) -> Iterator[str]:
     ):
         order = ", ".join(KINDS)
         yield (
-            f"anonymous sessions are refused, because {_proofs(config)[0]} is configured. To allow them, set "
+            f"anonymous sessions are refused, because {_auth_settings(config)[0]} is configured. To allow them, set "
             f"`order: [{order}]` in the auth section. To keep refusing them and silence this warning, set the order "
             "without anonymous"
         )
@@ -111,7 +111,7 @@ def _private_channels(config: Config) -> Iterator[str]:
             )
 
 
-def _proofs(config: Config) -> list[str]:
+def _auth_settings(config: Config) -> list[str]:
     """Return the names of the configured settings that authenticate users."""
     external = external_credential_setting(config)
     return [f"auth.{each}" for each in credential_settings(config.auth)] + ([external] if external else [])
@@ -123,7 +123,7 @@ def _proxies(config: Config) -> Iterator[str]:
     That happens unless the proxy forwards the client's Host header or address.
     """
     exposed = [each.label for each in config.listeners if _may_be_proxied(each, anonymous_on(config, each).enabled)]
-    if _proofs(config) and exposed:
+    if _auth_settings(config) and exposed:
         yield (
             f"listener {', '.join(exposed)} is reachable from this machine only. If a proxy forwards to it, all "
             "clients count as local, unless the proxy sends Host and X-Forwarded-For, or the PROXY header: "

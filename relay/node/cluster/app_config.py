@@ -60,7 +60,7 @@ class StoredConfig(msgspec.Struct, frozen=True):
     value: Any = None
 
 
-def stored(text: str, form: Format) -> bytes:
+def encode_entry(text: str, form: Format) -> bytes:
     """Parse ``text`` and encode the entry for storage. Raise ``BadBody`` if it is invalid."""
     try:
         return msgspec.json.encode(StoredConfig(form, text, _READERS[form](text)))
@@ -115,7 +115,7 @@ class AppConfig:
 
     def __init__(self, keys: KeyValueClient, aside: Callable[..., Awaitable[bytes]]) -> None:
         self._keys = keys
-        self._aside = aside
+        self._in_thread = aside
         self._watching: dict[str, set[Deferred[None]]] = {}
         self._listens = False
 
@@ -134,7 +134,7 @@ class AppConfig:
         """
         key = await _key(ctx, name, "publish")
         compare = () if revision is None else (Compare(key, "mod", "=", revision),)
-        result = await self._keys.execute(Txn((Put(key, await self._aside(stored, text, format)),), compare))
+        result = await self._keys.execute(Txn((Put(key, await self._in_thread(encode_entry, text, format)),), compare))
         if not result.succeeded:
             raise errors.Conflict(f"{name} is not at revision {revision}: get it again")
         return {"revision": result.revision}
@@ -152,7 +152,7 @@ class AppConfig:
         await self._keys.barrier()
         if not self._revision(key):
             raise errors.NotFound(f"there is no configuration {name}")
-        return self._shown(key, name)
+        return self._describe(key, name)
 
     @app.pull
     async def watch(self, ctx: app.Context, asked: ConfigName) -> AsyncGenerator[dict[str, object], None]:
@@ -165,7 +165,7 @@ class AppConfig:
         while True:
             await _key(ctx, name, "subscribe")  # permissions may have changed
             told = self._revision(key)
-            yield self._shown(key, name)
+            yield self._describe(key, name)
             while self._revision(key) == told:
                 await self._change(key)
 
@@ -189,7 +189,7 @@ class AppConfig:
         pair = self._keys.state.keys.get(key)
         return 0 if pair is None else pair.mod_revision
 
-    def _shown(self, key: str, name: str) -> dict[str, object]:
+    def _describe(self, key: str, name: str) -> dict[str, object]:
         pair = self._keys.state.keys.get(key)
         try:
             found = StoredConfig() if pair is None else msgspec.json.decode(pair.value, type=StoredConfig)

@@ -95,7 +95,7 @@ class BackupStream:
         with ExitStack() as opened:
             stores = [opened.enter_context(closing(StoreRecords(path))) for path in paths]
             self.origin = origin_of(keys, stores, cluster, now_s)
-            self._opened = opened.pop_all()
+            self._resources = opened.pop_all()
         self._paths = paths
         self._log_bytes_max = log_bytes_max
         self._frames = encode_backup(self.origin, records_of(keys, stores))
@@ -123,7 +123,7 @@ class BackupStream:
     def close(self) -> None:
         """Release the snapshots."""
         with self._lock:
-            self._opened.close()
+            self._resources.close()
 
 
 @app.route(PREFIX)
@@ -153,7 +153,7 @@ class BackupProcedures:
         self._read_bytes = min(READ_BYTES, config.limits.frame_bytes_max // 2)
         self._keys = keys
         self._clock: IReactorTime = keys.clock
-        self._own_keys = own_keys
+        self._local_keys = own_keys
         self._stores = stores
         self._in_thread = in_thread
         self._now_s = now_s
@@ -171,7 +171,7 @@ class BackupProcedures:
             if not stale:
                 await self._keys.barrier()
             state = self._keys.state
-            keys = key_records(state) + [each for each in self._own_keys() if state.keys.get(each.key) is None]
+            keys = key_records(state) + [each for each in self._local_keys() if state.keys.get(each.key) is None]
             stream: BackupStream = await self._blocking(
                 BackupStream, keys, paths, self._cluster, self._now_s(), log_bytes_max
             )

@@ -29,11 +29,11 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.procedures import told
+from relay.cluster.coordination.procedures import as_deferred
 from relay.cluster.feature_level import LEVEL_1, FeatureLevel
 from relay.cluster.kv.commands import Compare, Put, Txn
 from relay.cluster.kv.internal_keys import describes_cluster
-from relay.cluster.slots.batching import PIECE_BYTES, cut
+from relay.cluster.slots.batching import PIECE_BYTES, split_by_size
 from relay.cluster.slots.import_plan import PlannedImport, planned, put_plan, unfinished
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.core.sessions import positions
@@ -95,7 +95,7 @@ class DataImport:
         self._task: Deferred[None] | None = None
         self._stopped = False
         self._percent = 0
-        self._obstacle = ""
+        self._blocked_reason = ""
 
     def start(self, keys: KeyValueClient, level: FeatureLevel, own_keys: Sequence[KeyRecord] = ()) -> None:
         """Start the import.
@@ -115,7 +115,7 @@ class DataImport:
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem while the cluster is waiting for an import, or while this node's own import is unfinished."""
-        obstacle = f"; {self._obstacle}" if self._obstacle else ""
+        obstacle = f"; {self._blocked_reason}" if self._blocked_reason else ""
         if self._keys is not None and self._slots.importing:
             node, state = next(iter(unfinished(self._keys).items()), (0, None))
             progress = "the import is finishing" if state is None else f"node {node} has imported {state.percent}%"
@@ -129,14 +129,14 @@ class DataImport:
         if own_keys:
             await self._put_missing(keys, own_keys)
         node, slots, staged = keys.group.node, self._slots, self.staged
-        await self._until(lambda: slots.numbered)
+        await self._wait_until(lambda: slots.by_number)
         if staged is None and node not in unfinished(keys):
             return
         await self._retry(keys.barrier)  # after a restart, the local state may not show how far the import got
         plan = planned(keys).get(node)
         origin: Origin | None = None if staged is None else await self._in_thread(staged.origin)
         if plan is not None and not plan.finished:
-            await self._until(lambda: next(iter(unfinished(keys)), node) == node)
+            await self._wait_until(lambda: next(iter(unfinished(keys)), node) == node)
             if staged is None or origin is None:
                 log.warn("the data that this node was to import has been removed; the cluster starts without the rest")
             else:
@@ -145,9 +145,11 @@ class DataImport:
             await self._report(keys, structs.replace(plan, percent=100, finished=True))
         elif staged is not None and origin is not None and (plan is None or plan.origin != origin.id):
             if staged.is_backup:
-                self._obstacle = "a backup can only be restored into a new cluster; delete it and restart the node"
+                self._blocked_reason = (
+                    "a backup can only be restored into a new cluster; delete it and restart the node"
+                )
                 return
-            await self._until(lambda: slots.serving)
+            await self._wait_until(lambda: slots.serving)
             await self._import(keys, level, staged, origin, None)
         if staged is not None:
             staged.remove()
@@ -158,15 +160,15 @@ class DataImport:
         self, keys: KeyValueClient, level: FeatureLevel, staged: StagedData, origin: Origin, plan: PlannedImport | None
     ) -> None:
         """Store all staged records in the cluster. ``plan`` is None if the cluster is already serving clients."""
-        self._obstacle = "waiting until every node is running and has been upgraded"
-        await self._until(lambda: level.allows(LEVEL_1))
-        self._obstacle = ""
+        self._blocked_reason = "waiting until every node is running and has been upgraded"
+        await self._wait_until(lambda: level.allows(LEVEL_1))
+        self._blocked_reason = ""
         log.info("importing {path} into the cluster", path=staged.path)
         command = ImportRecords(origin.id, plan is not None, [])
         stored = {slot.number: await self._send(slot, command) for slot in self._slots}
         records, end = staged.records(), ImportEnd(origin.queue_floor)
         if staged.is_backup and plan is not None:
-            records = _renewed(records, plan.nonce)
+            records = _with_new_epochs(records, plan.nonce)
             end = ImportEnd(origin.queue_floor + NUMBERS_SKIPPED, 1 + plan.nonce % (1 << 32))
         numbered = enumerate(records, 1)
         done, reported_s = 0, self._clock.seconds()
@@ -203,7 +205,7 @@ class DataImport:
         async def send(slot: SlotGroup) -> None:
             # Send the pieces one at a time. If a later piece arrived first, the Raft group would skip the earlier one
             # as already stored.
-            for piece in cut(by_slot[slot], self._piece_bytes):
+            for piece in split_by_size(by_slot[slot], self._piece_bytes):
                 await self._send(slot, structs.replace(command, records=piece))
 
         if pairs:
@@ -212,7 +214,7 @@ class DataImport:
 
     async def _send(self, slot: SlotGroup, command: ImportRecords) -> int:
         """Commit a command in the Raft group ``slot``. Return the position of the group's last imported record."""
-        entry = await self._retry(lambda: told(lambda done: slot.line.send(command, done)))
+        entry = await self._retry(lambda: as_deferred(lambda done: slot.proposer.send(command, done)))
         return int(entry.result.position)
 
     async def _put_missing(self, keys: KeyValueClient, records: Iterable[KeyRecord]) -> None:
@@ -226,7 +228,7 @@ class DataImport:
 
         sized = [(each, 2 * len(encode(each))) for each in records if not describes_cluster(each.key)]
         await self._retry(keys.barrier)
-        for piece in cut(sized, self._piece_bytes):
+        for piece in split_by_size(sized, self._piece_bytes):
             await self._retry(partial(put, piece))
 
     async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
@@ -240,15 +242,15 @@ class DataImport:
                 result = await attempt()
             except RelayError as error:
                 obstacle = f"retrying after an error: {error}"
-                if obstacle != self._obstacle:
+                if obstacle != self._blocked_reason:
                     log.info("importing this node's data into the cluster: {obstacle}", obstacle=obstacle)
-                self._obstacle = obstacle
+                self._blocked_reason = obstacle
                 await deferLater(self._clock, RETRY_S)
             else:
-                self._obstacle = ""
+                self._blocked_reason = ""
                 return result
 
-    async def _until(self, condition: Callable[[], object]) -> None:
+    async def _wait_until(self, condition: Callable[[], object]) -> None:
         while not condition():
             await deferLater(self._clock, POLL_S)
 
@@ -257,9 +259,9 @@ class DataImport:
             failure = failure.value.subFailure
         if self._stopped and failure.check(CancelledError, RelayError):
             return
-        self._obstacle = f"the import has failed: {failure.getErrorMessage()}"
+        self._blocked_reason = f"the import has failed: {failure.getErrorMessage()}"
         if failure.check(RelayError, OSError, sqlite3.Error):
-            log.error("{obstacle}", obstacle=self._obstacle)
+            log.error("{obstacle}", obstacle=self._blocked_reason)
         else:
             log.failure("importing this node's data into the cluster failed", failure=failure)
 
@@ -284,7 +286,7 @@ def _routing_key(record: SlotRecord) -> tuple[str, str]:
     return record.realm, record.name
 
 
-def _renewed(records: Iterable[Record], nonce: int) -> Iterator[Record]:
+def _with_new_epochs(records: Iterable[Record], nonce: int) -> Iterator[Record]:
     """Yield the records of a backup, changed so that clients cannot confuse new data with data that was lost.
 
     Clients may have received messages that were stored after the backup was made, and the restored cluster would assign

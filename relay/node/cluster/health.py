@@ -69,7 +69,7 @@ class ClusterHealth:
         self._leaderless_since = {number: self._leaderless_since.get(number, now) for number in leaderless}
         if groups is not None and self._is_member(groups.groups[FIRST]):
             self._was_member = True
-        lost = self._without_majority()
+        lost = self._leaderless_groups()
         for slot in self._slots or ():
             if slot.number in lost:
                 slot.caught_up = False
@@ -81,7 +81,7 @@ class ClusterHealth:
         """Yield the current problem, if there is one."""
         groups = self._groups()
         if groups is None:
-            if self._without_majority():
+            if self._leaderless_groups():
                 message = "the cluster has not bootstrapped; start all founding voters, and check their links"
                 yield Problem("majority", message, unready=True)
         elif not self._is_member(groups.groups[FIRST]):
@@ -92,7 +92,7 @@ class ClusterHealth:
                 "an old copy of its data; replace this node"
             )
             yield Problem("divergence", message, unready=True)
-        elif self._without_majority():
+        elif self._leaderless_groups():
             message = (
                 f"there has been no majority for more than {self._unready_after_s:g} s, so durable writes are "
                 "rejected; check that the other voters are running and reachable, and that this node was not removed"
@@ -120,7 +120,7 @@ class ClusterHealth:
             return self._was_member
         return self._node in (*status.voters, *status.learners, *status.outgoing)
 
-    def _without_majority(self) -> list[int]:
+    def _leaderless_groups(self) -> list[int]:
         """Return the groups that have had no leader for too long."""
         groups, oldest = self._groups(), self._now_s() - self._unready_after_s
         return [

@@ -26,7 +26,7 @@ from relay.node.service import NodeService, NodeServices
 
 log = Logger(namespace="relay.mesh")
 
-TOLD_S: Final = 0.2
+ACK_WAIT_S: Final = 0.2
 PORT: Final = 7400
 NODE_BYTES: Final = 6
 
@@ -40,12 +40,12 @@ class MeshService(NodeService):
         self._section = section
         self._reactor = node.reactor
         self._port: Any = None
-        options = options_for(section.messages, TOLD_S, node.config.limits.frame_bytes_max)
+        options = options_for(section.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
         number = int.from_bytes(os.urandom(NODE_BYTES), "big") + 1
         mesh = self._mesh = Mesh(
             section.name, str(section.secret).encode(), number, registries(node, section), node.reactor,
             random.random, os.urandom, nodes_max=section.nodes_max, forget_s=section.forget_s,
-            options=link_options(options.room, options.link_frame_bytes_max, section.nodes_max),
+            options=link_options(options.send_buffer_bytes, options.link_frame_bytes_max, section.nodes_max),
             direct_max=0 if section.hub else section.direct_max,
         )  # fmt: skip
         routes = self._routes = MultiHopRouter(
@@ -54,7 +54,7 @@ class MeshService(NodeService):
         )  # fmt: skip
         self._connector = NodeConnector(node, number, number, routes, options)
         self._exchange = self._connector.exchange
-        mesh.links.use(routes)
+        mesh.links.set_receiver(routes)
         self.member = MeshStatus("mesh", section.name, self._exchange, routes)
         self.collectors = (MessageCollector(self._exchange, self._connector.migrations), RouteCollector(routes))
 

@@ -48,7 +48,7 @@ ByPeer = type[CounterMetricFamily] | type[GaugeMetricFamily]
 BY_PEER: Final[tuple[tuple[ByPeer, str, str, Callable[[PeerNode], int]], ...]] = (
     (CounterMetricFamily, "sent", "Records sent to a peer: events, pushes, requests.", lambda each: each.sent),
     (CounterMetricFamily, "dropped", "Messages dropped because the link was full.", lambda each: each.dropped),
-    (GaugeMetricFamily, "names", "Channels and users that a peer has.", lambda each: len(each.known.bits)),
+    (GaugeMetricFamily, "names", "Channels and users that a peer has.", lambda each: len(each.interest.bits)),
 )
 
 
@@ -98,7 +98,7 @@ class ClusterCollector(Collector):
                 states["leaderless" if raft.lead == NONE else "following"] += 1
         yield _gauges("relay_cluster_groups", "Groups of this node, by its role in them.", "state", states)
         yield GaugeMetricFamily(
-            "relay_cluster_groups_active", "Groups with activity on this node.", value=len(groups.turn.active)
+            "relay_cluster_groups_active", "Groups with activity on this node.", value=len(groups.batcher.active)
         )
         yield GaugeMetricFamily(
             "relay_cluster_proposals_waiting",
@@ -118,7 +118,7 @@ class ClusterCollector(Collector):
         yield _counters("relay_cluster_proposals", "Finished proposals of this node, by outcome.", "outcome", outcomes)
 
     def _counter_families(self, groups: MultiRaft) -> Iterator[Metric]:
-        counters = groups.turn.counters
+        counters = groups.batcher.counters
         for name, text, value in (
             ("relay_cluster_elections", "Elections that this node started.", counters.elections),
             ("relay_cluster_leader_changes", "Leader changes in this node's Raft groups.", counters.leader_changes),
@@ -186,16 +186,16 @@ class ClusterCollector(Collector):
         )
         for node, dialer in dialers:
             peer, link = str(node), dialer.link
-            up.add_metric([peer, "out"], link is not None and link.stands)
+            up.add_metric([peer, "out"], link is not None and link.is_established)
             up.add_metric([peer, "in"], node in heard_from)
-            made.add_metric([peer], dialer.ups)
+            made.add_metric([peer], dialer.established_count)
             for lane, name in LANE_NAMES.items():
                 waiting.add_metric([peer, name], self._transport.waiting_bytes(node, lane))
         if groups is not None:
-            turn = groups.turn
-            for node, outbound in sorted(turn.out.nodes.items()):
+            turn = groups.batcher
+            for node, outbound in sorted(turn.outbound.nodes.items()):
                 if outbound.linked:
-                    silent.add_metric([str(node)], (turn.ticks - outbound.heard) * turn.options.tick_s)
+                    silent.add_metric([str(node)], (turn.ticks - outbound.last_received_tick) * turn.options.tick_s)
         yield from (up, made, waiting, silent)
         yield CounterMetricFamily(
             "relay_cluster_links_refused",
@@ -250,8 +250,8 @@ class MessageCollector(Collector):
             if node_of(each.node) != node_of(exchange.delivery.node):
                 by_node.setdefault(str(node_of(each.node)), []).append(each)
         for peer, (first, *_) in by_node.items():
-            up.add_metric([peer], int(bool(first.known.bit & peers.usable)))
-            waiting.add_metric([peer], peers.post.waiting_bytes(first))
+            up.add_metric([peer], int(bool(first.interest.bit & peers.usable)))
+            waiting.add_metric([peer], peers.batcher.waiting_bytes(first))
         yield from (up, waiting)
         for type_, name, text, value in BY_PEER:
             family = type_(f"relay_cluster_messages_{name}", text, labels=["peer"])
@@ -263,8 +263,12 @@ class MessageCollector(Collector):
             "relay_cluster_messages_unanswered", "Messages whose receivers are being counted.", value=len(queries)
         )
         for name, text, count in (
-            ("unsure", "Responses from other nodes that timed out.", queries.unsure),
-            ("paced", "How often a full link paused reading from a client.", exchange.delivery.backpressure.paced),
+            ("unsure", "Responses from other nodes that timed out.", queries.unanswered),
+            (
+                "paced",
+                "How often a full link paused reading from a client.",
+                exchange.delivery.backpressure.pause_count,
+            ),
             ("failed", "Messages of other nodes that could not be delivered.", arrivals.failed),
         ):
             yield CounterMetricFamily(f"relay_cluster_messages_{name}", text, value=count)
@@ -302,8 +306,8 @@ class RouteCollector(Collector):
         passed = CounterMetricFamily(
             "relay_cluster_messages_passed", "Frames received from other nodes for forwarding.", labels=["outcome"]
         )
-        passed.add_metric(["passed"], routes.passed)
-        passed.add_metric(["dropped"], routes.not_passed)
+        passed.add_metric(["passed"], routes.forwarded)
+        passed.add_metric(["dropped"], routes.forward_drops)
         yield passed
 
 
@@ -311,7 +315,7 @@ def collector(service: ClusterService) -> ClusterCollector:
     """Create the collector for a node's cluster service."""
     from relay.store.wal.log import WriteAheadLog  # imported lazily: nodes without Raft use this module too
 
-    log = service.kept.stores.log
+    log = service.storage.stores.log
     assert isinstance(log, WriteAheadLog)
     return ClusterCollector(lambda: service.groups, service.transport, log, service.config.metrics_groups_max)
 

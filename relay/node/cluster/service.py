@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 
 from relay.admin.handlers.cluster import Change
 from relay.admin.schema.cluster import ClusterShown, MembersChanged
-from relay.cluster.coordination.procedures import told
+from relay.cluster.coordination.procedures import as_deferred
 from relay.cluster.coordination.raft_elections import RaftElections
 from relay.cluster.coordination.service import NOT_YET, CoordinationService
 from relay.cluster.coordination.shared_tables import ReplicatedTables
@@ -50,7 +50,7 @@ from relay.node.cluster.health import ClusterHealth
 from relay.node.cluster.metrics import MessageCollector, RouteCollector, collector
 from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.cluster.slot_stores import SlotStores
-from relay.node.cluster.status import cluster_seen
+from relay.node.cluster.status import describe_raft_cluster
 from relay.node.core import CoreService
 from relay.node.data_layout import is_replicated
 from relay.node.service import NodeService, NodeServices
@@ -100,7 +100,14 @@ class ClusterNodeService(NodeService):
         self._backups: BackupProcedures | None = None
         messages = message_options(config)
         self._service = make_cluster(
-            section, data, reactor, api.machines, self._begun, messages, registries(node, section), core.cluster_clock
+            section,
+            data,
+            reactor,
+            api.machines,
+            self._groups_started,
+            messages,
+            registries(node, section),
+            core.cluster_clock,
         )
         self.level = self._service.level
         self._negotiating: LoopingCall | None = None
@@ -127,7 +134,7 @@ class ClusterNodeService(NodeService):
         self.processes = PrimaryWorkerTransport(section.node, routes, reactor, service.boot)
         self.connector = NodeConnector(node, section.node, service.boot, self.processes, messages, shared)
         self.exchange = self.connector.exchange
-        links.use(routes)
+        links.set_receiver(routes)
         if self.stores is not None:
             self.stores.share_queues(section.node, core, self.exchange)
             assert core.cluster_clock is not None
@@ -137,7 +144,7 @@ class ClusterNodeService(NodeService):
             self.connector.migrations.share(self.stores.catch_up)
         self._health = ClusterHealth(
             section.node, section.node in (service.identity.founders or service.founders), lambda: service.groups,
-            None if self.stores is None else self.stores.slots, service.transport.there, reactor.seconds,
+            None if self.stores is None else self.stores.slots, service.transport.connected_nodes, reactor.seconds,
             section.unready_after_s,
         )  # fmt: skip
         self.collectors = (
@@ -160,9 +167,9 @@ class ClusterNodeService(NodeService):
         self._service.startService()
         section = self._service.config
         within_s = math.inf if section.is_member else section.messages.meeting_s
-        self.exchange.delivery.meeting.begin(self._expected, within_s)
+        self.exchange.delivery.meeting.begin(self._expected_nodes, within_s)
 
-    def _expected(self) -> list[int]:
+    def _expected_nodes(self) -> list[int]:
         """Return the nodes that this node must wait for at start-up before it serves clients.
 
         A non-voting member must not serve clients before it has joined the cluster, because it does not know yet which
@@ -182,7 +189,7 @@ class ClusterNodeService(NodeService):
         routed = [node for node, each in self._routes.peers.items() if len(each.hops) > 1]
         return [node for node, each in dialers.items() if not each.absent] + routed
 
-    def _begun(self, groups: MultiRaft) -> None:
+    def _groups_started(self, groups: MultiRaft) -> None:
         """Start the features that depend on replicated state, now that the Raft groups are running."""
         self._api.start(groups, self._reactor, self._core.application, self.level)
         assert self._api.keys is not None
@@ -246,9 +253,9 @@ class ClusterNodeService(NodeService):
             raise Unavailable(NOT_YET)
         return self._api.elections
 
-    def seen(self) -> ClusterShown:
+    def describe_cluster(self) -> ClusterShown:
         """Describe the cluster's current state for the admin API."""
-        return cluster_seen(self._service, self._api, self.exchange, self._routes)
+        return describe_raft_cluster(self._service, self._api, self.exchange, self._routes)
 
     def members(self) -> Iterable[int]:
         """Return the numbers of the permanent nodes. Non-voting members that joined on their own are not included.
@@ -264,7 +271,7 @@ class ClusterNodeService(NodeService):
         """Return the leader's node number, or 0 if it is unknown."""
         return 0 if self._api.keys is None else self._api.keys.group.leader
 
-    async def hand_over(self, node: int, number: int) -> int:
+    async def transfer_leadership(self, node: int, number: int) -> int:
         """Transfer leadership of Raft group ``number`` to ``node``, and return the new leader.
 
         If ``node`` is 0, the best peer is chosen.
@@ -275,14 +282,14 @@ class ClusterNodeService(NodeService):
         if number not in groups.groups:
             raise NotFound(f"there is no group {number}; cluster.show lists them")
         group = groups.groups[number]
-        await told(lambda done: group.transfer(node, done))
+        await as_deferred(lambda done: group.transfer(node, done))
         return group.leader
 
     async def change(self, change: Change, node: int) -> MembersChanged:
         """Add, promote or remove ``node``. This must run on the leader."""
         group = self._group()
         ask = {"add": group.add_learner, "promote": group.promote, "remove": group.remove}[change]
-        found = await told(lambda done: ask(node, done))
+        found = await as_deferred(lambda done: ask(node, done))
         return MembersChanged(voters=tuple(map(str, found.voters)), learners=tuple(map(str, found.learners)))
 
     def _group(self) -> IRaftGroup:
@@ -301,7 +308,7 @@ class ClusterNodeService(NodeService):
             hand_over = self.stores.hand_over_memory
             steps = [self._sessions.settled, *steps, lambda: Deferred.fromCoroutine(hand_over())]
         for step in steps:
-            await step().addTimeout(LEAVE_S, self._reactor).addErrback(_not_left)
+            await step().addTimeout(LEAVE_S, self._reactor).addErrback(_log_handover_failure)
 
     def stopService(self) -> Deferred[None]:
         """Notify the other nodes and close the log."""
@@ -329,11 +336,11 @@ def message_options(config: Config) -> MessageOptions:
     """
     section = config.cluster
     assert section is not None
-    told_s = 0.2 if section.profile == "lan" else 1.0
-    return options_for(section.messages, told_s, READ_BYTES_MAX + 2 * config.limits.frame_bytes_max)
+    ack_wait_s = 0.2 if section.profile == "lan" else 1.0
+    return options_for(section.messages, ack_wait_s, READ_BYTES_MAX + 2 * config.limits.frame_bytes_max)
 
 
-def _not_left(failure: Failure) -> None:
+def _log_handover_failure(failure: Failure) -> None:
     log.warn(
         "handing over to other nodes failed; they take over when the leases of this node end: {error}",
         error=failure.getErrorMessage(),

@@ -68,7 +68,7 @@ class SharedTableSync:
         if not self._revocations.has(line):
             adding = self._revocations.add(line, self._hub.config.auth.revocations_max)
             Deferred.fromCoroutine(adding).addErrback(_log_revocation_failure)
-        for session in self._affected(line):
+        for session in self._affected_sessions(line):
             try:
                 self._revocations.check(session.identity)
             except Unauthenticated as error:
@@ -76,7 +76,7 @@ class SharedTableSync:
             else:
                 self._sessions.rights.review(session)
 
-    def _affected(self, line: Revocation) -> list[Session]:
+    def _affected_sessions(self, line: Revocation) -> list[Session]:
         if not line.token:
             return self._sessions.proofs.of_user(line.realm, line.user)
         subscribers = (session for session, _ in self._sessions.token_subscriptions(line.realm, line.token))

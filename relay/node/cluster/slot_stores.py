@@ -36,7 +36,7 @@ from relay.cluster.slots.queue_leadership import LedQueues
 from relay.cluster.slots.queue_locator import QueueLocator
 from relay.cluster.slots.queues import SlotQueues
 from relay.cluster.slots.sessions import SlotSessions
-from relay.cluster.slots.state_machine import Told
+from relay.cluster.slots.state_machine import OnPublication
 from relay.config import Config
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
 from relay.core.queues.cluster.failover import QueueFailover
@@ -59,7 +59,7 @@ from relay.store.sqlite.replica.store import SqliteReplica
 from relay.store.sqlite.tools.export import StagedData, leave
 from relay.store.wal.log import WriteAheadLog
 
-LIFE_BITS: Final = 63
+INCARNATION_BITS: Final = 63
 CATCH_UP_S: Final = 1.0
 """How long a migrating session waits for this node's history replicas to catch up.
 
@@ -92,7 +92,7 @@ class SlotStores:
         config: Config,
         reactor: Any,
         time: ClusterClock,
-        told: Told,
+        told: OnPublication,
         refuse: Callable[[str], object],
         data: str,
     ) -> None:
@@ -105,38 +105,43 @@ class SlotStores:
         self._reactor = reactor
         self._directory = str(slots_directory(data))
         self._options = config.store
-        self._shares = any(each.history is not None and each.history.kind == "durable" for each in config.channels)
-        self._in_memory = any(each.history is not None and each.history.kind == "memory" for each in config.channels)
+        self._has_durable_history = any(
+            each.history is not None and each.history.kind == "durable" for each in config.channels
+        )
+        self._has_memory_history = any(
+            each.history is not None and each.history.kind == "memory" for each in config.channels
+        )
         self._memory: MemoryNode | None = None
         self._now_ms = lambda: int(time.now() * 1000)
-        self._past = AgeClock(self._now_ms, lambda: int(reactor.seconds() * 1000))
+        self._age_clock = AgeClock(self._now_ms, lambda: int(reactor.seconds() * 1000))
         self._views: list[SqliteReplica] = []
         self._ticker = LoopingCall(self._tick)
         self._ticker.clock = reactor
         self._command_bytes_max = section.proposal_bytes_max
-        self._here = told
-        self._workers: tuple[Told, Callable[[str, Sequence[LastValue]], object]] | None = None
+        self._deliver_locally = told
+        self._workers: tuple[OnPublication, Callable[[str, Sequence[LastValue]], object]] | None = None
         self._orphans: OrphanAdopter | None = None
-        dice = self._dice = random.Random(os.urandom(16))
+        dice = self._rng = random.Random(os.urandom(16))
         self.slots = SlotManager(
-            reactor, self._open, reactor.callFromThread, self._told, lambda: dice.getrandbits(LIFE_BITS),
+            reactor, self._open, reactor.callFromThread, self._publication_stored,
+            lambda: dice.getrandbits(INCARNATION_BITS),
             SlotOptions(
                 section.keys.write_timeout_s, section.proposal_bytes_max, _keys_s(config), config.store.keys_max,
                 idle_s=config.store.channel_idle_s,
             ),
-            refuse, self._begun, time,
+            refuse, self._serving_started, time,
         )  # fmt: skip
         in_thread = partial(deferToThreadPool, reactor, reactor.getThreadPool())
         self.imports = DataImport(StagedData.find(staging), self.slots, reactor, in_thread, section.proposal_bytes_max)
         self.history = SlotHistory(self.slots, section.proposal_bytes_max)
         self.queues = SlotQueues(self.slots, section.proposal_bytes_max)
         self.last_values = SlotLastValues(self.slots, section.proposal_bytes_max)
-        self._learnt: ReplicatedLastValues | None = None
-        self._values_known: Callable[[], object] = _nothing
+        self._replicated_values: ReplicatedLastValues | None = None
+        self._on_values_loaded: Callable[[], object] = _noop
 
     def share_values(self, learnt: ReplicatedLastValues, known: Callable[[], object]) -> None:
         """Replicate last values. Call this before ``start``. ``known`` is called once the stored values are loaded."""
-        self._learnt, self._values_known = learnt, known
+        self._replicated_values, self._on_values_loaded = learnt, known
 
     def share_queues(self, node: int, core: CoreService, exchange: MessageExchange) -> None:
         """Make every queue available to the clients of every node."""
@@ -144,8 +149,8 @@ class SlotStores:
         nodes = QueueLocator(node, self.slots, exchange)
         clients = QueueProxy(hub, nodes, queues.hosted, core.router.behind, core.prefix)
         host = QueueLeader(hub, nodes, queues)
-        nodes.use(host, clients, hub.wheel)
-        nodes.leading = LedQueues(self.slots, QueueFailover(queues, clients, host), self._reactor)
+        nodes.attach(host, clients, hub.wheel)
+        nodes.led_queues = LedQueues(self.slots, QueueFailover(queues, clients, host), self._reactor)
         queues.join(clients)
 
     def share_sessions(
@@ -155,7 +160,7 @@ class SlotStores:
 
         ``own`` is the local session store that the node used before, if any.
         """
-        first = self._dice.getrandbits(LIFE_BITS - 1)
+        first = self._rng.getrandbits(INCARNATION_BITS - 1)
         store = SlotSessions(self.slots, exchange, self._reactor, core.prefix, first, self._command_bytes_max, own)
         replicated = ReplicatedSessions(core.hub, core.sessions, store)
         self.sessions = store
@@ -163,28 +168,28 @@ class SlotStores:
         return replicated
 
     def notify_workers(
-        self, told: Told, skipped: Callable[[], object], values: Callable[[str, Sequence[LastValue]], object]
+        self, told: OnPublication, skipped: Callable[[], object], values: Callable[[str, Sequence[LastValue]], object]
     ) -> None:
         """Register the callbacks that notify the other workers of publications, history gaps and last values."""
         self._workers = told, values
         self.slots.on_skipped.append(lambda has: skipped())
 
-    def _told(self, realm: str, channel: str, epoch: str, publication: Publication) -> object:
+    def _publication_stored(self, realm: str, channel: str, epoch: str, publication: Publication) -> object:
         if self._workers is None:
-            return self._here(realm, channel, epoch, publication)
+            return self._deliver_locally(realm, channel, epoch, publication)
         self._workers[0](realm, channel, epoch, publication)
-        self._here(realm, channel, epoch, publication)
+        self._deliver_locally(realm, channel, epoch, publication)
         return True
 
     def _learn(self, values: Sequence[LastValue]) -> None:
-        assert self._learnt is not None
-        self._learnt.learn(values)
+        assert self._replicated_values is not None
+        self._replicated_values.learn(values)
         if self._workers is not None:
             self._workers[1]("learn", values)
 
-    def _found(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
-        assert self._learnt is not None
-        self._learnt.found(values, done)
+    def _values_found(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
+        assert self._replicated_values is not None
+        self._replicated_values.found(values, done)
         if self._workers is not None:
             self._workers[1]("values", values)
 
@@ -202,9 +207,11 @@ class SlotStores:
 
     def catalogs(self) -> Iterator[IHistoryCatalog]:
         """Yield the undamaged replicas of the durable histories, and the in-memory histories that this node serves."""
-        yield from (IHistoryCatalog(each.view.history) for each in self.slots.numbered.values() if not each.view.damage)
+        yield from (
+            IHistoryCatalog(each.view.history) for each in self.slots.by_number.values() if not each.view.damage
+        )
         if self._memory is not None and self._memory.leader is not None:
-            yield from (IHistoryCatalog(each.store) for each in self._memory.leader.held.values() if each.open)
+            yield from (IHistoryCatalog(each.store) for each in self._memory.leader.states.values() if each.open)
 
     async def hand_over_memory(self) -> None:
         """Wait until other nodes have taken over this node's Raft leadership and in-memory histories.
@@ -219,15 +226,15 @@ class SlotStores:
 
         Call ``then(False)`` instead on an error or a timeout.
         """
-        if self._memory is not None and self._in_memory:
+        if self._memory is not None and self._has_memory_history:
             self._memory.settle(lambda: self._catch_up(then))
         else:
             self._catch_up(then)
 
     def _catch_up(self, then: Callable[[bool], object]) -> None:
         groups = list(self.slots)
-        if not (self._shares and groups):
-            then(not self._shares)
+        if not (self._has_durable_history and groups):
+            then(not self._has_durable_history)
             return
         left = len(groups)
 
@@ -247,7 +254,7 @@ class SlotStores:
         for slot in self.slots:
             yield from slot.supervisor.problems()
         yield from self.imports.problems()
-        if full := next((each.line.refusal for each in self.slots if each.line.refusal), ""):
+        if full := next((each.proposer.refusal for each in self.slots if each.proposer.refusal), ""):
             yield disk_problem(full)
 
     def start(self) -> None:
@@ -263,12 +270,12 @@ class SlotStores:
 
         ``own_keys`` is passed to ``DataImport.start``.
         """
-        storage = service.kept
+        storage = service.storage
         assert isinstance(storage.stores.log, WriteAheadLog)
         stored = [number for number in storage.stores.log.table.numbers() if GROUP < number < MARKER]
 
         def importers(voters: Sequence[int]) -> list[int]:
-            return import_plan.importers({**service.met, groups.node: service.features}, voters)
+            return import_plan.importers({**service.peer_features, groups.node: service.features}, voters)
 
         self.slots.start(groups, storage.stores, keys, lambda: log_bytes(storage), importers, stored)
         self.imports.start(keys, service.level, own_keys)
@@ -295,10 +302,10 @@ class SlotStores:
             self._orphans.stop()
         return DeferredList([each.stop() for each in self._views])
 
-    def _begun(self) -> None:
-        if self._learnt is not None:
-            self.last_values.begin(self._learn, self._found, self._values_known)
-            self._learnt.reconcile(partial(self.last_values.reread, self._learn))
+    def _serving_started(self) -> None:
+        if self._replicated_values is not None:
+            self.last_values.begin(self._learn, self._values_found, self._on_values_loaded)
+            self._replicated_values.reconcile(partial(self.last_values.reread, self._learn))
         if self._orphans is not None:
             self._orphans.start()
 
@@ -306,7 +313,7 @@ class SlotStores:
         return os.path.join(self._directory, f"{number}.db")
 
     def _open(self, number: int) -> SqliteReplica:
-        view = SqliteReplica(self._path(number), self._options, self._now_ms, past=self._past)
+        view = SqliteReplica(self._path(number), self._options, self._now_ms, past=self._age_clock)
         view.open()
         self._views.append(view)
         return view
@@ -332,5 +339,5 @@ def _keys_s(config: Config) -> float:
     ])  # fmt: skip
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Do nothing. This is the default callback until last values are shared."""

@@ -22,22 +22,22 @@ if TYPE_CHECKING:
     from relay.cluster.service import ClusterService
 
 
-def others(exchange: MessageExchange, routes: MultiHopRouter | None = None) -> list[NodeSeen]:
+def describe_peers(exchange: MessageExchange, routes: MultiHopRouter | None = None) -> list[NodeSeen]:
     """Describe the peer nodes and the state of their message links."""
     peers = exchange.peers
     found = [
         NodeSeen(
-            node=str(each.node), up=bool(each.known.bit & peers.usable), sent=each.sent, dropped=each.dropped,
-            waiting_bytes=peers.post.waiting_bytes(each), names=len(each.known.bits),
+            node=str(each.node), up=bool(each.interest.bit & peers.usable), sent=each.sent, dropped=each.dropped,
+            waiting_bytes=peers.batcher.waiting_bytes(each), names=len(each.interest.bits),
         )
         for each in peers.all
         if not worker_of(each.node)
-        if not (each.forgotten and each.node in MEMBERS)
+        if not (each.is_expired and each.node in MEMBERS)
     ]  # fmt: skip
-    return found if routes is None else [_routed(each, routes) for each in found]
+    return found if routes is None else [_with_route(each, routes) for each in found]
 
 
-def _routed(seen: NodeSeen, routes: MultiHopRouter) -> NodeSeen:
+def _with_route(seen: NodeSeen, routes: MultiHopRouter) -> NodeSeen:
     cost_us, hops = routes.route(int(seen.node))
     address = routes.address(int(seen.node))
     return msgspec.structs.replace(seen, address=address, round_trip_us=cost_us, via=_texts(hops[:-1]))
@@ -54,14 +54,14 @@ class MeshStatus:
         self, by: Literal["mesh", "workers"], name: str, exchange: MessageExchange, routes: MultiHopRouter | None = None
     ) -> None:
         self._routes = routes
-        self._by = by
+        self._kind = by
         self._name = name
         self._exchange = exchange
 
-    def seen(self) -> ClusterShown:
+    def describe_cluster(self) -> ClusterShown:
         """Describe this node and its peers."""
         own = NodeSeen(node=str(self._exchange.delivery.node), up=True, here=True)
-        return ClusterShown(by=self._by, name=self._name, nodes=(own, *others(self._exchange, self._routes)))
+        return ClusterShown(by=self._kind, name=self._name, nodes=(own, *describe_peers(self._exchange, self._routes)))
 
     def members(self) -> tuple[int, ...]:
         """Return no nodes, because there is no fixed membership."""
@@ -71,7 +71,7 @@ class MeshStatus:
         """Return 0, because there is no leader."""
         return 0
 
-    def hand_over(self, node: int, number: int) -> Deferred[int]:
+    def transfer_leadership(self, node: int, number: int) -> Deferred[int]:
         """Fail with ``Unsupported``, because there is no leader."""
         return fail(Unsupported("these nodes have no leader: only a cluster has one"))
 
@@ -80,14 +80,14 @@ class MeshStatus:
         return fail(Unsupported("these nodes join and leave automatically: only a cluster has members"))
 
 
-def cluster_seen(
+def describe_raft_cluster(
     service: ClusterService, api: CoordinationService, exchange: MessageExchange, routes: MultiHopRouter
 ) -> ClusterShown:
     """Describe the cluster's nodes, links and replicated state."""
     config, own = service.config, service.identity.node
     addresses = {each.node: each.address for each in config.peers}
     addresses |= {node: dialer.address for node, dialer in service.transport.dialers.items()}
-    known = {each.node: each for each in others(exchange, routes)}
+    known = {each.node: each for each in describe_peers(exchange, routes)}
     addresses |= {int(node): each.address for node, each in known.items() if each.up and int(node) not in addresses}
     status = None if api.keys is None else api.keys.group.status()
     numbers = sorted({*addresses, *(() if status is None else (*status.voters, *status.learners)), own})
@@ -139,7 +139,7 @@ def _texts(nodes: Iterable[int]) -> tuple[str, ...]:
 class LeaderlessStatus:
     """A mixin that implements the cluster admin operations for nodes linked through Redis or a broker."""
 
-    together: str
+    relation_phrase: str
     """A phrase such as "share a Redis", which follows the words "nodes that" in error messages."""
 
     def members(self) -> tuple[int, ...]:
@@ -150,10 +150,12 @@ class LeaderlessStatus:
         """Return 0, because there is no leader."""
         return 0
 
-    def hand_over(self, node: int, number: int) -> Deferred[int]:
+    def transfer_leadership(self, node: int, number: int) -> Deferred[int]:
         """Fail with ``Unsupported``, because there is no leader."""
-        return fail(Unsupported(f"nodes that {self.together} have no leader"))
+        return fail(Unsupported(f"nodes that {self.relation_phrase} have no leader"))
 
     def change(self, change: Change, node: int) -> Deferred[MembersChanged]:
         """Fail with ``Unsupported``, because there is no fixed membership."""
-        return fail(Unsupported(f"nodes that {self.together} join and leave automatically: only a cluster has members"))
+        return fail(
+            Unsupported(f"nodes that {self.relation_phrase} join and leave automatically: only a cluster has members")
+        )

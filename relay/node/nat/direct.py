@@ -88,7 +88,7 @@ class DirectPathService(NodeService):
         if config.direct.turn is None:
             self._stop_turn()
         else:
-            self._use_turn(config.direct.turn, Path(config.data))
+            self._configure_turn(config.direct.turn, Path(config.data))
         self._calls.config = config.direct
 
     def tick(self, now_s: float) -> None:
@@ -96,7 +96,7 @@ class DirectPathService(NodeService):
         if self.turn is not None:
             self.turn.tick()
 
-    def _use_turn(self, config: Turn, data: Path) -> None:
+    def _configure_turn(self, config: Turn, data: Path) -> None:
         from relay.nat.ice.turn.server import TurnServer
         from relay.protocols.stun.turn_relays import RelayPortPool, is_own
 
@@ -138,7 +138,7 @@ class DirectPathService(NodeService):
 
     def _listeners(self) -> tuple[Listener, ...]:
         """Return all of the node's listeners, including those that this worker process does not serve."""
-        place = self._node.place
+        place = self._node.worker
         return place.sockets.listeners if place is not None and place.number else self._node.config.listeners
 
     def _servers(self) -> tuple[tuple[str, ...], bool]:
@@ -159,7 +159,7 @@ class DirectCollector(Collector):
     ) -> None:
         self._calls = calls
         self._turn = turn
-        self._experience = experience
+        self._stats = experience
 
     def collect(self) -> Iterator[Metric]:
         yield GaugeMetricFamily("relay_direct_calls", "Ringing or established calls between clients.", len(self._calls))
@@ -167,9 +167,9 @@ class DirectCollector(Collector):
             "relay_direct_attempts", "Direct path attempts reported by callers, by NAT type.",
             labels=["caller", "callee", "method", "result"],
         )  # fmt: skip
-        for key, tried in self._experience.tried.items():
-            attempts.add_metric([*key, "opened"], self._experience.opened[key])
-            attempts.add_metric([*key, "missed"], tried - self._experience.opened[key])
+        for key, tried in self._stats.tried.items():
+            attempts.add_metric([*key, "opened"], self._stats.opened[key])
+            attempts.add_metric([*key, "missed"], tried - self._stats.opened[key])
         yield attempts
         turn = self._turn()
         if turn is None:

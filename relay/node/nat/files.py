@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.files")
 
-FOLDER: Final = "files"
+DIRECTORY: Final = "files"
 """The store's subdirectory of the data directory."""
 THREADS_MAX: Final = 4
 OFF: Final = "this node stores no files; `files: {}` in its configuration, and a restart, enable the file store"
@@ -45,14 +45,14 @@ class FileService(NodeService):
     """Runs the file store.
 
     Attributes:
-        shelf: The store, or None if the ``files`` section was not configured at start-up.
+        repository: The store, or None if the ``files`` section was not configured at start-up.
     """
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._threads = ThreadPool(0, THREADS_MAX, "relay-files")
         self._sweeping = False
-        self.shelf: FileRepository | None = None
+        self.repository: FileRepository | None = None
         core, config = node[CoreService], node.config
         core.hub.guards[STORE] = self._check_access
         if config.files is None:
@@ -61,19 +61,19 @@ class FileService(NodeService):
         from relay.nat.files.store import FileRepository
 
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
-        self.shelf = FileRepository(
-            config.files, Path(config.data).absolute() / FOLDER, in_thread, core.hub.wall, self._arrived
+        self.repository = FileRepository(
+            config.files, Path(config.data).absolute() / DIRECTORY, in_thread, core.hub.wall, self._arrived
         )
-        self.collectors = (FileCollector(self.shelf),)
-        core.provide(FileProcedures(self.shelf))
+        self.collectors = (FileCollector(self.repository),)
+        core.provide(FileProcedures(self.repository))
 
     def routes(self) -> list[Route]:
         """Return the HTTP routes for uploads and downloads."""
-        if self.shelf is None:
+        if self.repository is None:
             return []
         from relay.nat.files.http_api import FileHttpApi
 
-        return FileHttpApi(self.shelf, self._node[AuthService].of_token, shared, self._approve_upload).routes()
+        return FileHttpApi(self.repository, self._node[AuthService].of_token, shared, self._approve_upload).routes()
 
     async def _approve_upload(self, identity: Identity, to: str) -> None:
         await consult_authorizer(InternalSession(self._node[CoreService].hub, identity), "push", "user", to)
@@ -81,9 +81,9 @@ class FileService(NodeService):
     def startService(self) -> None:
         """Load the metadata of the stored files."""
         super().startService()
-        if self.shelf is not None:
+        if self.repository is not None:
             try:
-                self.shelf.load()
+                self.repository.load()
             except OSError as error:
                 raise errors.ConfigError(f"files: {error.filename}: {error.strerror}") from None
             self._threads.start()
@@ -95,14 +95,14 @@ class FileService(NodeService):
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new quotas to future files."""
-        if self.shelf is not None and config.files is not None:
-            self.shelf.config = config.files
+        if self.repository is not None and config.files is not None:
+            self.repository.config = config.files
 
     def tick(self, now_s: float) -> None:
         """Delete expired files."""
-        if self.shelf is not None and not self._sweeping:
+        if self.repository is not None and not self._sweeping:
             self._sweeping = True
-            sweep = Deferred.fromCoroutine(self._sweep(self.shelf))
+            sweep = Deferred.fromCoroutine(self._sweep(self.repository))
             sweep.addErrback(lambda failure: log.failure("deleting expired files failed", failure))
 
     async def _sweep(self, shelf: FileRepository) -> None:
@@ -118,7 +118,7 @@ class FileService(NodeService):
 
         Permissions are checked later, for each recipient of a file.
         """
-        if self.shelf is None or self._node.config.files is None:
+        if self.repository is None or self._node.config.files is None:
             raise errors.Unsupported(OFF)
 
     def _arrived(self, record: FileMetadata) -> None:
@@ -130,9 +130,9 @@ class FileCollector(Collector):
     """Collects the number and size of stored files."""
 
     def __init__(self, shelf: FileRepository) -> None:
-        self._shelf = shelf
+        self._repository = shelf
 
     def collect(self) -> Iterator[Metric]:
-        sizes = [each.record.size for each in self._shelf.files.values()]
+        sizes = [each.record.size for each in self._repository.files.values()]
         yield GaugeMetricFamily("relay_files_stored", "Stored files, including partial ones.", value=len(sizes))
         yield GaugeMetricFamily("relay_files_stored_bytes", "Stored bytes, as charged to quotas.", value=sum(sizes))

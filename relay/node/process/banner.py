@@ -14,8 +14,8 @@ from relay.core.auth.chain import asks_anonymous
 from relay.dialects.registry import ADMIN, RELAY, TRANSPORTS
 from relay.node.endpoints import endpoint
 
-PLACES_MAX: Final = 12
-USUAL: Final = "tcp://127.0.0.1:8000"
+ADDRESSES_MAX: Final = 12
+DEFAULT_URL: Final = "tcp://127.0.0.1:8000"
 """The default server address of the ``relay`` command."""
 ANYWHERE: Final = ("", "localhost", "0.0.0.0")
 
@@ -25,7 +25,7 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
     lines = []
     others: dict[str, str] = {}
     for listener in config.listeners:
-        place, secure = place_of(listener), listener.tls is not None
+        place, secure = local_address(listener), listener.tls is not None
         kind = endpoint(listener.address).kind
         pages = pages_of(listener) if {"http", ADMIN} & set(listener.protocols) else ()
         if DEMO in pages:
@@ -43,15 +43,17 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
                 others.setdefault(name, f"{name} {_scheme(listener, kind)}{place}")
     if others:
         lines.append(f"  protocols    {', '.join(others.values())}")
-    if len(lines) > PLACES_MAX:
-        lines[PLACES_MAX:] = [f"               and {len(lines) - PLACES_MAX} more lines; the log lists every listener"]
+    if len(lines) > ADDRESSES_MAX:
+        lines[ADDRESSES_MAX:] = [
+            f"               and {len(lines) - ADDRESSES_MAX} more lines; the log lists every listener"
+        ]
     lines.append(f"  reachable    {_reachability(config)}")
     lines.append(f"  config       {path or 'none; relay init writes a file'}")
     lines.append(f"  data         {os.path.abspath(config.data)}")
-    return "\n".join(["relay runs", *lines, *_to_try(config, path)])
+    return "\n".join(["relay runs", *lines, *_example_commands(config, path)])
 
 
-def place_of(listener: Listener) -> str:
+def local_address(listener: Listener) -> str:
     """Return the ``host:port`` or socket path at which local clients reach a listener."""
     found = endpoint(listener.address)
     port = found.options.get("port")
@@ -95,21 +97,21 @@ def _scheme(listener: Listener, kind: str) -> str:
     return f"{kind}:" if kind.startswith("unix") else "tls://" if listener.tls is not None else "tcp://"
 
 
-def _to_try(config: Config, path: str) -> list[str]:
+def _example_commands(config: Config, path: str) -> list[str]:
     """Return example commands to run in another terminal."""
     command = _command()
     urls = [
-        _scheme(each, endpoint(each.address).kind) + place_of(each)
+        _scheme(each, endpoint(each.address).kind) + local_address(each)
         for each in config.listeners
         if RELAY in each.protocols and each.transport == "stream" and each.secure is None
     ] + [
-        f"{'wss' if each.tls else 'ws'}://{place_of(each)}{each.websocket.path}"
+        f"{'wss' if each.tls else 'ws'}://{local_address(each)}{each.websocket.path}"
         for each in config.listeners
         if "websocket" in each.protocols
     ]
     if not urls:
         return []
-    lines = [] if USUAL in urls else [f"export RELAY_URL={urls[0]}"]
+    lines = [] if DEFAULT_URL in urls else [f"export RELAY_URL={urls[0]}"]
     if not asks_anonymous(config.auth) and any(each.secret is not None for each in config.auth.jwt):
         lines.append(f"export RELAY_TOKEN=$({command} token create ann --config {path or 'relay.yaml'})")
     lines += [f"{command} subscribe 'room.*' &", f"{command} publish room.1 hello"]

@@ -45,7 +45,7 @@ class FdExhaustionMonitor:
     def __init__(self, clock: IReactorTime) -> None:
         self._log_throttle = LogThrottle(clock, 10.0)
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Try to open a descriptor, and log a rate-limited warning if none is left."""
         try:
             os.close(os.open(os.devnull, os.O_RDONLY))

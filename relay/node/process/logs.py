@@ -62,49 +62,49 @@ class LogLevelFilter:
     """
 
     def __init__(self, log: Log) -> None:
-        self._known: dict[str, LogLevelConstant] = {}
+        self._cache: dict[str, LogLevelConstant] = {}
         self._levels: dict[str, LogLevelConstant] = {}
         self._level: LogLevelConstant = LogLevel.info
-        self.changed: dict[str, LevelOverride] = {}
+        self.overrides: dict[str, LevelOverride] = {}
         """Run-time overrides of the configured levels, by name prefix. The key "" overrides the default level."""
         self.set(log)
 
     def set(self, log: Log) -> None:
         """Apply the configured levels in ``log``. Run-time overrides still take precedence."""
         self.log = log
-        levels = {"": log.level, **log.levels, **{name: each.level for name, each in self.changed.items()}}
+        levels = {"": log.level, **log.levels, **{name: each.level for name, each in self.overrides.items()}}
         self._level = LogLevel.levelWithName(levels.pop(""))
         self._levels = {name: LogLevel.levelWithName(level) for name, level in levels.items()}
-        self._known = {}
+        self._cache = {}
 
     def change(self, name: str, level: str, until_s: float | None = None) -> None:
         """Override the level for the prefix ``name``, or remove the override if ``level`` is empty."""
-        self.changed.pop(name, None)
+        self.overrides.pop(name, None)
         if level:
-            self.changed[name] = LevelOverride(level, until_s)
+            self.overrides[name] = LevelOverride(level, until_s)
         self.set(self.log)
 
     def expire(self, now_s: float) -> None:
         """Remove the overrides that have expired by reactor time ``now_s``."""
-        over = [name for name, each in self.changed.items() if each.until_s is not None and each.until_s <= now_s]
+        over = [name for name, each in self.overrides.items() if each.until_s is not None and each.until_s <= now_s]
         for name in over:
             self.change(name, "")
 
     def names(self) -> list[str]:
         """Return the logger names of recent events, including filtered ones."""
-        return sorted(filter(None, self._known))
+        return sorted(filter(None, self._cache))
 
     def level(self, name: str) -> LogLevelConstant:
         """Return the minimum level that is written for the logger ``name``."""
-        found = self._known.get(name)
+        found = self._cache.get(name)
         if found is None:
             beginning = name
             while beginning and beginning not in self._levels:
                 beginning = beginning.rpartition(".")[0]
             found = self._levels.get(beginning, self._level)
-            if len(self._known) >= NAMES_KNOWN_MAX:
-                self._known.clear()
-            self._known[name] = found
+            if len(self._cache) >= NAMES_KNOWN_MAX:
+                self._cache.clear()
+            self._cache[name] = found
         return found
 
     def __call__(self, event: LogEvent) -> LogLevelConstant:
@@ -144,7 +144,9 @@ def json_entry(event: LogEvent) -> dict[str, Any]:
     if trace:
         line["trace_id"], line["span_id"] = trace[TRACE_ID], trace[SPAN_ID]
     hidden = _LEGACY_KEYS if event.get("log_namespace") == "log_legacy" else ()
-    fields = {key: _plain(value) for key, value in event.items() if not key.startswith("log_") and key not in hidden}
+    fields = {
+        key: _json_scalar(value) for key, value in event.items() if not key.startswith("log_") and key not in hidden
+    }
     if fields:
         line["fields"] = fields
     traceback = _traceback(event)
@@ -184,7 +186,7 @@ class LogFile:
 
     def write(self, text: str) -> None:
         """Append ``text``. May raise ``OSError``."""
-        if self._moved():
+        if self._was_rotated():
             self._file.close()
             self._file = self._open()
         # The file is unbuffered, so data from a failed write is not retried later.
@@ -199,7 +201,7 @@ class LogFile:
     def _open(self) -> io.FileIO:
         return open(self._path, "ab", buffering=0)
 
-    def _moved(self) -> bool:
+    def _was_rotated(self) -> bool:
         if self._file.closed:
             return True
         try:
@@ -236,10 +238,10 @@ class LogWriter:
     def __init__(
         self, line: Callable[[LogEvent], str], levels: LogLevelFilter, out: LogFile | _Stream, complaints: TextIO
     ) -> None:
-        self._line = line
+        self._format = line
         self._levels = levels
         self._out = out
-        self._complaints = complaints
+        self._error_stream = complaints
         self._failing = False
         self.lost = 0
 
@@ -247,13 +249,13 @@ class LogWriter:
         if self._levels(event) is PredicateResult.no:
             return
         try:
-            self._out.write(self._line(event))
+            self._out.write(self._format(event))
         except (OSError, ValueError) as error:  # ValueError: the stream was closed
             self.lost += 1
             if not self._failing:
                 with suppress(OSError, ValueError):
-                    self._complaints.write(f"relay: the log cannot be written: {error}\n")
-                    self._complaints.flush()
+                    self._error_stream.write(f"relay: the log cannot be written: {error}\n")
+                    self._error_stream.flush()
             self._failing = True
         else:
             self._failing = False
@@ -297,7 +299,7 @@ def _traceback(event: LogEvent) -> str:
     return redact(failure.getTraceback()) if isinstance(failure, Failure) else ""
 
 
-def _plain(value: object) -> object:
+def _json_scalar(value: object) -> object:
     """Return ``value`` if it is a JSON scalar, and otherwise its string form."""
     if isinstance(value, str):
         return redact(value)

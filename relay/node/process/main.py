@@ -33,7 +33,7 @@ from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.garbage_collection import CollectionScheduler
 from relay.node.process.logs import LogWriter, observer
 from relay.node.process.malloc_trim import tune_malloc
-from relay.node.process.privileges import DaemonStartupTerminal, hand_over, unreadable_certificates
+from relay.node.process.privileges import DaemonStartupTerminal, chown_files, unreadable_certificates
 from relay.node.process.signals import Signals, exit_with_error
 from relay.node.service import NodeServices
 from relay.util.gil import shorten_switch_interval
@@ -119,7 +119,7 @@ class Node(RelayService):
             _reject_external(self.config)
             super().privilegedStartService()
             if self.user is not None and os.geteuid() == 0:
-                hand_over(self.config, self._logfile, self.user, self.group)
+                chown_files(self.config, self._logfile, self.user, self.group)
 
     def _checked(self, config: Config) -> Config:
         return config  # the command line has checked it
@@ -152,7 +152,7 @@ class Node(RelayService):
         reactor = self.reactor
         self._signals = Signals(reactor, self._drain, self._reload, self._reopen_log)
         reactor.callWhenRunning(self._signals.install)
-        reactor.callWhenRunning(self._running)
+        reactor.callWhenRunning(self._finish_startup)
 
     @contextmanager
     def _exit_on_config_error(self) -> Iterator[None]:
@@ -161,10 +161,10 @@ class Node(RelayService):
             yield
         except ConfigError as error:
             if self.parts is not None:
-                self._give_up(self.parts)
+                self._abort_startup(self.parts)
             if self._terminal is not None:
                 log.critical("{error}", error=str(error))
-                self._terminal.tell(f"relay: {error}")
+                self._terminal.write_line(f"relay: {error}")
                 raise  # twistd exits, along with the command that the shell is waiting for
             if self._logfile or self.config.log.file:
                 log.critical("{error}", error=str(error))
@@ -172,7 +172,7 @@ class Node(RelayService):
             print(f"relay: {error}", file=sys.__stderr__, flush=True)
             raise SystemExit(1) from None
 
-    def _give_up(self, parts: NodeServices) -> None:
+    def _abort_startup(self, parts: NodeServices) -> None:
         """Stop the services after a failed start. The reactor will never run, so this method iterates it manually."""
         reactor = parts.reactor
         ended = parts.stopService()
@@ -180,7 +180,7 @@ class Node(RelayService):
         while not ended.called and reactor.seconds() < until:
             reactor.iterate(0.01)
 
-    def _running(self) -> None:
+    def _finish_startup(self) -> None:
         """Finish start-up once the reactor runs: log warnings, print the banner and tune garbage collection."""
         assert self.parts is not None
         log.info("node {node} is running (pid {pid})", node=self.parts[CoreService].node_id, pid=os.getpid())
@@ -203,7 +203,7 @@ class Node(RelayService):
         if output is not None and output.isatty():
             # Never write the ticket to a file, where anyone who read it later could sign in.
             keys = parts[AdminService].api.keys
-            ticket = "#" + keys.issue(Caller(who="the start-up link"), CONSOLE_LINK_S, once=True)
+            ticket = "#" + keys.issue(Caller(name="the start-up link"), CONSOLE_LINK_S, once=True)
         text = banner(self.config, ticket, self.path or "")
         if not ticket and self.config.log.format == "json" and not self._written:
             log.info("{banner}", banner=text)  # A log collector expects every line of the output to be JSON.
@@ -221,7 +221,7 @@ class Node(RelayService):
     def _reopen_log(self) -> None:
         if self._writer is not None:
             self._writer.close()
-        if self.parts is not None and self.parts.place is not None:
+        if self.parts is not None and self.parts.worker is not None:
             from relay.node.workers.supervisor import WorkerSupervisor
 
             self.parts[WorkerSupervisor].reopen()

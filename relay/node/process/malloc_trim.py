@@ -33,7 +33,7 @@ PAUSE_S: Final = 10.0
 GROWTH_BYTES: Final = 1 << 20
 GROWTH_SHARE: Final = 1 / 128
 """A trim is due once the process has grown by this fraction since the last trim, and by at least ``GROWTH_BYTES``."""
-ALONE_S: Final = 300.0
+INTERVAL_S_MAX: Final = 300.0
 """The maximum interval between trims.
 
 The heap is trimmed this often even if the process has not grown, because the size of the process does not show how much
@@ -76,15 +76,15 @@ class HeapTrimmer:
         self._size = size
         self._trimmed_bytes = size()
         self._due_s = 0.0
-        self._alone_s = 0.0
+        self._since_trim_s = 0.0
 
-    def look(self, now_s: float) -> None:
-        """Trim the heap if the process has grown, or if the last trim was ``ALONE_S`` seconds ago."""
+    def poll(self, now_s: float) -> None:
+        """Trim the heap if the process has grown, or if the last trim was ``INTERVAL_S_MAX`` seconds ago."""
         if now_s < self._due_s:
             return
         self._due_s = now_s + PAUSE_S
-        self._alone_s += PAUSE_S
+        self._since_trim_s += PAUSE_S
         grown = self._size() - self._trimmed_bytes >= max(GROWTH_BYTES, self._trimmed_bytes * GROWTH_SHARE)
-        if grown or self._alone_s >= ALONE_S:
+        if grown or self._since_trim_s >= INTERVAL_S_MAX:
             self._trim()
-            self._trimmed_bytes, self._alone_s = self._size(), 0.0
+            self._trimmed_bytes, self._since_trim_s = self._size(), 0.0

@@ -33,7 +33,7 @@ class DaemonStartupTerminal:
             self._file = os.dup(terminal.fileno())
             setattr(sys, "__stderr__", _Terse(terminal))  # noqa: B010 - its type is final
 
-    def tell(self, line: str) -> None:
+    def write_line(self, line: str) -> None:
         """Write a line to the terminal."""
         if self._file is not None:
             with suppress(OSError):
@@ -59,7 +59,7 @@ class _Terse:
         return getattr(self._stream, name)
 
 
-def hand_over(config: Config, logfile: str, uid: int, gid: int | None) -> None:
+def chown_files(config: Config, logfile: str, uid: int, gid: int | None) -> None:
     """Change the owner of the log file and the data files from root to ``uid``. May raise ``ConfigError``."""
     data = Path(config.data)
     log = config.log.file or logfile

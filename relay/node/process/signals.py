@@ -47,18 +47,18 @@ class Signals:
         self._reload = reload
         self._reopen = reopen
         self._draining = False
-        self._before: dict[int, Any] = {}
+        self._previous_handlers: dict[int, Any] = {}
 
     def install(self) -> None:
         """Install the handlers. Call this in the main thread, once the reactor is running."""
         for number in (*STOPPING, signal.SIGHUP, signal.SIGUSR1):
-            self._before[number] = signal.signal(number, self._caught)
+            self._previous_handlers[number] = signal.signal(number, self._caught)
 
     def remove(self) -> None:
         """Restore the previous handlers."""
-        for number, handler in self._before.items():
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
-        self._before.clear()
+        self._previous_handlers.clear()
 
     def stop(self) -> None:
         """Stop the reactor, unless a second signal or a finished drain has already done so."""
@@ -66,9 +66,9 @@ class Signals:
             self._reactor.stop()
 
     def _caught(self, number: int, frame: FrameType | None) -> None:
-        self._reactor.callFromThread(self._act, number)
+        self._reactor.callFromThread(self._handle, number)
 
-    def _act(self, number: int) -> None:
+    def _handle(self, number: int) -> None:
         if number == signal.SIGUSR1:
             self._reopen()
         elif number == signal.SIGHUP:

@@ -76,12 +76,12 @@ class ClusterServer:
         self._work = work
         self._count = count
         self._state = ClusterSnapshot()
-        member.exchange.follow(lambda node: soon(self.look), lambda node: soon(self.look))
+        member.exchange.follow(lambda node: soon(self.poll), lambda node: soon(self.poll))
         stores = member.stores
         if stores is None:
             return
-        stores.slots.on_leader.append(lambda group: soon(self.look))
-        stores.notify_workers(telling.told, partial(work.notify_all, count, "missed", None), self._values)
+        stores.slots.on_leader.append(lambda group: soon(self.poll))
+        stores.notify_workers(telling.forward, partial(work.notify_all, count, "missed", None), self._values)
         sessions = stores.sessions
         sessions.on_lost.append(partial(work.notify_all, count, "lost"))
 
@@ -109,12 +109,12 @@ class ClusterServer:
         if piece:
             self._work.notify_all(self._count, what, piece)
 
-    def greet(self, worker: int) -> None:
+    def send_state(self, worker: int) -> None:
         """Send the current state to a worker that has just connected."""
-        self.look()
+        self.poll()
         self._work.notify(worker, "state", self._state)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Send the state to all workers if it has changed."""
         member, stores = self._member, self._member.stores
         state = ClusterSnapshot(leader=member.leader(), members=tuple(member.members()))
@@ -131,12 +131,12 @@ class ClusterView:
 
     def __init__(self, work: InternalRpc, changed: Callable[[], object]) -> None:
         self.state = ClusterSnapshot()
-        self._changed = changed
-        work.register("state", ClusterSnapshot, self._told)
+        self._on_change = changed
+        work.register("state", ClusterSnapshot, self._state_received)
 
-    def _told(self, worker: int, state: ClusterSnapshot, answer: Answer) -> None:
+    def _state_received(self, worker: int, state: ClusterSnapshot, answer: Answer) -> None:
         self.state = state
-        self._changed()
+        self._on_change()
 
     def group(self, realm: str, name: str) -> int:
         """Return the Raft group of a channel or queue, or 0 if the groups are not known yet."""
@@ -156,25 +156,25 @@ class RemoteClusterBackend:
     """
 
     def __init__(self, known: ClusterView) -> None:
-        self._known = known
+        self._view = known
 
     def members(self) -> Iterable[int]:
         """Return the numbers of the cluster's permanent nodes."""
-        return self._known.state.members
+        return self._view.state.members
 
     def leader(self) -> int:
         """Return the leader's node number, or 0 if it is unknown."""
-        return self._known.state.leader
+        return self._view.state.leader
 
-    def seen(self) -> ClusterShown:
+    def describe_cluster(self) -> ClusterShown:
         """Raise ``Unavailable``, because only worker 0 can describe the cluster."""
         raise Unavailable("only the node's primary worker can describe the cluster")
 
-    def hand_over(self, *asked: object) -> Deferred[Any]:
+    def transfer_leadership(self, *asked: object) -> Deferred[Any]:
         """Fail with ``Unavailable``. This is called only if there is no leader to forward the request to."""
         return fail(Unavailable("no leader is known"))
 
-    change = hand_over
+    change = transfer_leadership
 
 
 @implementer(IQueueRouting)
@@ -183,11 +183,11 @@ class RemoteQueues(QueueTransport):
 
     def __init__(self, exchange: MessageExchange, known: ClusterView) -> None:
         super().__init__(exchange.delivery.node, exchange)
-        self._known = known
+        self._view = known
 
     def leader(self, realm: str, queue: str) -> int:
         """Return the node that leads the queue."""
-        return self._known.leader(self._known.group(realm, queue))[0]
+        return self._view.leader(self._view.group(realm, queue))[0]
 
     def leads(self, realm: str, queue: str) -> bool:
         """Return False, because a secondary worker never leads a queue."""
@@ -205,7 +205,7 @@ class RemoteSessions:
     def __init__(self, work: InternalRpc, known: ClusterView, holder: str, first: int) -> None:
         self.first = first
         self._work = work
-        self._known = known
+        self._view = known
         self._holder = holder
 
     def serve(self, core: ISessionHolder) -> None:
@@ -215,7 +215,7 @@ class RemoteSessions:
     @property
     def troubled(self) -> bool:
         """Whether any stored session may belong to a lost node, as last reported by worker 0."""
-        return self._known.state.troubled
+        return self._view.state.troubled
 
     def claim(
         self, device: Device, done: Callable[[OwnedSession | RelayError | None], object], abandoned: int = 0
@@ -233,7 +233,7 @@ class RemoteSessions:
 
     def change(self, batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
         """Send session changes to worker 0, and call ``done`` with the first error or None."""
-        *pieces, last = _pieces(batch)
+        *pieces, last = _split_batch(batch)
         failed: list[RelayError | None] = []
         for piece in pieces:
             self._work.request(0, "sessions", (self._holder, piece), None, lambda _, error: failed.append(error))
@@ -242,7 +242,7 @@ class RemoteSessions:
         )
 
 
-def _pieces(batch: Sequence[SessionChange]) -> Iterator[list[SessionChange]]:
+def _split_batch(batch: Sequence[SessionChange]) -> Iterator[list[SessionChange]]:
     """Split ``batch`` into pieces that each fit in one request.
 
     If a single change is too large, its messages are spread over several pieces.

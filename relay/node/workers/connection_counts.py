@@ -27,28 +27,28 @@ class ConnectionCountService(NodeService):
     """
 
     def __init__(self, node: NodeServices) -> None:
-        assert node.place is not None
+        assert node.worker is not None
         links = node[WorkerLinkService]
         self._reactor = node.reactor
-        self._workers = [each for each in range(node.place.count) if each != node.place.number]
+        self._workers = [each for each in range(node.worker.count) if each != node.worker.number]
         self._addresses = node[AdmissionService].gate.addresses
         self._work = links.work
         self._changed: set[str] = set()
-        self._due = False
-        self._others: dict[int, dict[str, int]] = {}
+        self._send_scheduled = False
+        self._worker_counts: dict[int, dict[str, int]] = {}
         self._totals: dict[int, int] = {}
-        self._work.register("connections", tuple[int, dict[str, int]], self._taken)
-        links.follow(self._lost, self._back)
+        self._work.register("connections", tuple[int, dict[str, int]], self._counts_received)
+        links.follow(self._worker_lost, self._worker_ready)
         self._addresses.follow(self._change)
 
     def _change(self, address: str) -> None:
         self._changed.add(address)
-        if not self._due:
-            self._due = True
+        if not self._send_scheduled:
+            self._send_scheduled = True
             self._reactor.callLater(STEP_S, self._flush)
 
     def _flush(self) -> None:
-        self._due = False
+        self._send_scheduled = False
         changed, self._changed = self._changed, set()
         counts = self._addresses.counts
         self._send_counts(self._workers, {address: counts.get(address, 0) for address in changed})
@@ -59,9 +59,9 @@ class ConnectionCountService(NodeService):
             for worker in workers:
                 self._work.notify(worker, "connections", (self._addresses.total, dict(rows[at : at + ROWS_MAX])))
 
-    def _taken(self, worker: int, content: tuple[int, dict[str, int]], answer: Answer) -> None:
+    def _counts_received(self, worker: int, content: tuple[int, dict[str, int]], answer: Answer) -> None:
         self._totals[worker], counts = content
-        known = self._others.setdefault(worker, {})
+        known = self._worker_counts.setdefault(worker, {})
         for address, count in counts.items():
             if count:
                 known[address] = count
@@ -69,14 +69,14 @@ class ConnectionCountService(NodeService):
                 known.pop(address, None)
         self._add_up()
 
-    def _lost(self, worker: int) -> None:
-        self._others.pop(worker, None)
+    def _worker_lost(self, worker: int) -> None:
+        self._worker_counts.pop(worker, None)
         self._totals.pop(worker, None)
         self._add_up()
 
-    def _back(self, worker: int) -> None:
+    def _worker_ready(self, worker: int) -> None:
         self._send_counts([worker], self._addresses.counts)
 
     def _add_up(self) -> None:
         self._addresses.in_other_workers = sum(self._totals.values())
-        self._addresses.others = tuple(self._others.values())
+        self._addresses.others = tuple(self._worker_counts.values())

@@ -66,7 +66,7 @@ def receive(line: socket.socket) -> tuple[ControlMessage, list[int]] | None:
     return (_decode(data), files) if data else None
 
 
-def written(config: Config) -> int:
+def config_to_fd(config: Config) -> int:
     """Write ``config`` to an unnamed file and return its descriptor. This keeps the control message small."""
     with tempfile.TemporaryFile() as file:
         file.write(_encode(config))
@@ -75,7 +75,7 @@ def written(config: Config) -> int:
 
 
 def read(file: int) -> Config:
-    """Read the configuration from a descriptor created by ``written``, and close it."""
+    """Read the configuration from a descriptor created by ``config_to_fd``, and close it."""
     with os.fdopen(file, "rb") as opened:
         return follow_secrets(msgspec.msgpack.decode(opened.read(), type=Config), {})
 
@@ -100,7 +100,7 @@ class ControlChannel:
         self._end = end
         self._reactor = reactor
         self._on_message = on_message
-        self._lost = lost
+        self._on_lost = lost
         reactor.addReader(self)
 
     def send(self, note: ControlMessage, files: Sequence[int] = ()) -> None:
@@ -115,7 +115,7 @@ class ControlChannel:
         if self._end.fileno() >= 0:
             self._reactor.removeReader(self)
             self._end.close()
-            self._lost()
+            self._on_lost()
 
     # --- IReadDescriptor --------------------------------------------------------------------------------------------
 

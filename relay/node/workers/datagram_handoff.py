@@ -21,10 +21,10 @@ class DatagramHandoff:
     """Implements ``relay.protocols.datagram.port.WorkerHandoff`` for one listener in one worker."""
 
     def __init__(self, listener: str, node: NodeServices) -> None:
-        assert node.place is not None
-        self.number = node.place.number
-        self.count = node.place.count
-        self._what = f"datagrams {listener}"
+        assert node.worker is not None
+        self.number = node.worker.number
+        self.count = node.worker.count
+        self._method = f"datagrams {listener}"
         self._work = node[WorkerLinkService].work
 
     def open(self, take: Callable[[Batch], object]) -> None:
@@ -33,22 +33,22 @@ class DatagramHandoff:
         def taken(worker: int, content: tuple[bytes, list[Any]], answer: object) -> None:
             take([(content[0], tuple(content[1]))])
 
-        self._work.register(self._what, tuple[bytes, list[Any]], taken)
+        self._work.register(self._method, tuple[bytes, list[Any]], taken)
 
     def pass_on(self, worker: int, datagram: bytes, place: Address) -> None:
         """Forward a datagram and its source address to ``worker``."""
-        self._work.notify(worker, self._what, (datagram, place))
+        self._work.notify(worker, self._method, (datagram, place))
 
 
-def equip(listener_context: ListenerContext, node: NodeServices) -> None:
+def install_handoff(listener_context: ListenerContext, node: NodeServices) -> None:
     """Set up the handoff of datagrams or connections for a listener that the workers share."""
-    place = node.place
+    place = node.worker
     if place is None:
         return
     listener_context.process_count = place.count
     if listener_context.listener.transport != "stream":
         listener_context.workers = DatagramHandoff(listener_context.name, node)
     elif place.number:
-        passed = listener_context.handoff = HttpHandoff(listener_context, node.reactor, place.folder)
+        passed = listener_context.handoff = HttpHandoff(listener_context, node.reactor, place.socket_directory)
         listener_context.http = listener_context.http and passed
         listener_context.grpc = listener_context.grpc and passed

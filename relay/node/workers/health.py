@@ -44,7 +44,7 @@ class WorkerHealthService(NodeService):
         self._work.register("health", WorkerReport, self._report_received)
         links.follow(lambda worker: self.reports.pop(worker, None), lambda worker: None)
 
-    def of_others(self) -> Iterator[Problem]:
+    def other_workers_problems(self) -> Iterator[Problem]:
         """Yield the problems of the other workers."""
         yield from self._received
         for report in self.reports.values():
@@ -73,6 +73,6 @@ class WorkerHealthService(NodeService):
 
     def _report_received(self, worker: int, report: WorkerReport, answer: Answer) -> None:
         self.reports.pop(worker, None)
-        others = [*self._node.problems(), *self.of_others()]
+        others = [*self._node.problems(), *self.other_workers_problems()]
         self.reports[worker] = report
         answer(others, None)

@@ -43,9 +43,9 @@ OVER_WEBSOCKET: Final = re.compile(rb"\r\nsec-websocket-protocol[ \t]*:[^\r\n]*\
 ADDRESS: Final = "unix:{}/pages"
 LENGTH: Final = Struct("<I")
 HEAD_BYTES_MAX: Final = 65_536
-TAKE_S: Final = 60.0
+DRAIN_TIMEOUT_S: Final = 60.0
 """How long a client may take to read the remaining data after worker 0 has closed the connection."""
-LINE_S: Final = 10.0
+WARNING_INTERVAL_S: Final = 10.0
 """The minimum interval between warnings about failed handoffs."""
 
 
@@ -73,8 +73,8 @@ class HttpHandoff:
     def __init__(self, listener_context: ListenerContext, reactor: Any, folder: str) -> None:
         self._listener_context = listener_context
         self._reactor = reactor
-        self._folder = folder
-        self._log_throttle = LogThrottle(reactor, LINE_S)
+        self._directory = folder
+        self._log_throttle = LogThrottle(reactor, WARNING_INTERVAL_S)
 
     def configure(self) -> None:
         """Do nothing, because worker 0 applies the listener's configuration."""
@@ -113,13 +113,13 @@ class HttpHandoff:
         client = ClientEnd(_encode(head), self._listener_context)
         # Worker 0 counts it from now on.
         self._listener_context.leave(arrival.host)
-        factory = Factory.forProtocol(lambda: client.far)
+        factory = Factory.forProtocol(lambda: client.primary_end)
         factory.noisy = False
-        connecting = clientFromString(self._reactor, ADDRESS.format(self._folder)).connect(factory)
-        connecting.addErrback(partial(self._not_taken, client))
+        connecting = clientFromString(self._reactor, ADDRESS.format(self._directory)).connect(factory)
+        connecting.addErrback(partial(self._handoff_failed, client))
         return client
 
-    def _not_taken(self, passage: ClientEnd, failure: Failure) -> None:
+    def _handoff_failed(self, passage: ClientEnd, failure: Failure) -> None:
         passage.end()
         others = self._log_throttle.due(self._listener_context.name)
         if others is not None:
@@ -172,7 +172,7 @@ class PrimaryEnd(SpliceEnd):
 
     def __init__(self, near: ClientEnd, head: bytes) -> None:
         self.other = near
-        self._near = near
+        self._client_end = near
         self._head = head
 
     def connectionMade(self) -> None:
@@ -181,7 +181,7 @@ class PrimaryEnd(SpliceEnd):
         if self.other.transport is None:
             self.transport.loseConnection()
             return
-        self.transport.write(LENGTH.pack(len(self._head)) + self._head + self._near.early)
+        self.transport.write(LENGTH.pack(len(self._head)) + self._head + self._client_end.early)
         super().connectionMade()
 
 
@@ -190,7 +190,7 @@ class ClientEnd(SpliceEnd):
 
     def __init__(self, head: bytes, listener_context: ListenerContext) -> None:
         self.early = b""
-        self.far = self.other = PrimaryEnd(self, head)
+        self.primary_end = self.other = PrimaryEnd(self, head)
         self._listener_context = listener_context
         self._deadline: TimerCall | None = None
 
@@ -199,7 +199,7 @@ class ClientEnd(SpliceEnd):
 
         The timeout is needed because the connection no longer counts towards any connection limit.
         """
-        self._deadline = self._listener_context.wheel.after(TAKE_S, transport.abortConnection)
+        self._deadline = self._listener_context.wheel.after(DRAIN_TIMEOUT_S, transport.abortConnection)
         super().close(transport)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -210,7 +210,7 @@ class ClientEnd(SpliceEnd):
 
     def dataReceived(self, data: bytes) -> None:
         """Forward the data, or buffer it until worker 0 is connected."""
-        if self.far.transport is None:
+        if self.primary_end.transport is None:
             self.early += data
         else:
             super().dataReceived(data)

@@ -21,7 +21,7 @@ class WorkerIdentity:
         number: The worker's number. The primary worker is 0.
         path: The path of the configuration file.
         logfile: The path of the log file.
-        folder: The directory of the Unix sockets that link the workers.
+        socket_directory: The directory of the Unix sockets that link the workers.
         start: A token that is different for each start of the node.
         complete: Whether all workers have come up.
         node: The node's number in its cluster, or 0 outside a cluster.
@@ -32,7 +32,7 @@ class WorkerIdentity:
     sockets: SharedSockets
     path: str | None = None
     logfile: str = ""
-    folder: str = ""
+    socket_directory: str = ""
     start: str = ""
     complete: bool = True
     node: int = 0

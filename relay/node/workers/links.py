@@ -37,7 +37,7 @@ from relay.node.workers.shared_tables import WorkerTables
 from relay.wire.internode import node_of, process_of, worker_of
 
 NAME: Final = "workers"
-TOLD_S: Final = 0.2
+ACK_WAIT_S: Final = 0.2
 BOOT_BYTES: Final = 6
 PAGES_BYTES: Final = 16 << 20
 """Added to the size limit of a link's frames, because links carry pages of history as well as clients' messages."""
@@ -48,43 +48,45 @@ class WorkerLinkService(NodeService):
     """Links this worker to all the others. On the links, worker ``n`` has node number ``n + 1``."""
 
     def __init__(self, node: NodeServices) -> None:
-        assert node.place is not None
-        self._place = node.place
+        assert node.worker is not None
+        self._worker = node.worker
         self._reactor = node.reactor
         self._ports: list[Any] = []
         self._listener_contexts = node[CoreService].listener_contexts
-        self._node = node.place.number + 1
+        self._node = node.worker.number + 1
         self._boot = int.from_bytes(os.urandom(BOOT_BYTES), "big") + 1
         section = node.config.cluster
         own = ClusterMessages() if section is None else section.messages
-        options = options_for(own, TOLD_S, 2 * node.config.limits.frame_bytes_max + PAGES_BYTES)
+        options = options_for(own, ACK_WAIT_S, 2 * node.config.limits.frame_bytes_max + PAGES_BYTES)
         links = self._links = _Transport(
-            node.reactor, b"", self._hello, self._check, _nothing, _nothing, random.random, os.urandom,
+            node.reactor, b"", self._hello, self._check, _noop, _noop, random.random, os.urandom,
             LinkOptions(
-                frame_bytes_max=options.frame_bytes_max, lane_bytes_max=(options.room,) * LANES,
-                links_max=4 * node.place.count, retry_s_max=0.2,
+                frame_bytes_max=options.frame_bytes_max, lane_bytes_max=(options.send_buffer_bytes,) * LANES,
+                links_max=4 * node.worker.count, retry_s_max=0.2,
             ),
             MESSAGES,
         )  # fmt: skip
         sharing = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
-        self.tables = WorkerTables(node.place.number, node.place.count, sharing.tables, lambda: self.work)
+        self.tables = WorkerTables(node.worker.number, node.worker.count, sharing.tables, lambda: self.work)
         self._owns = section is None or not node.owns_data
         """Whether this service created the message exchange.
 
         It is False for worker 0 of a cluster node, which uses the cluster service's exchange instead.
         """
-        self._meet: Callable[[], object] = _nothing
+        self._begin_sync: Callable[[], object] = _noop
         if section is None:
             self.connector = NodeConnector(node, self._node, self._boot, links, options, self.tables)
             self.exchange = self.connector.exchange
             self.work = InternalRpc(self.exchange)
             self.tables.serve(self.work)
-            links.use(self.exchange.peers)
+            links.set_receiver(self.exchange.peers)
         else:
             self._join_cluster(node)
-        self._lost: list[Callable[[int], object]] = [self.work.lost]
-        self._back: list[Callable[[int], object]] = [self.work.back, self.tables.greet]
-        self.exchange.follow(partial(_each, self.work, self._lost), partial(_each, self.work, self._back))
+        self._on_lost: list[Callable[[int], object]] = [self.work.process_lost]
+        self._on_ready: list[Callable[[int], object]] = [self.work.process_ready, self.tables.send_all_rows]
+        self.exchange.follow(
+            partial(_notify_listeners, self.work, self._on_lost), partial(_notify_listeners, self.work, self._on_ready)
+        )
         self.member = MeshStatus("workers", "", self.exchange)
         if self._owns:
             self.collectors = (MessageCollector(self.exchange, self.connector.migrations),)
@@ -97,7 +99,7 @@ class WorkerLinkService(NodeService):
         from relay.cluster.routing.worker_transport import SecondaryWorkerTransport
         from relay.node.cluster.service import ClusterNodeService, message_options
 
-        place, section = self._place, node.config.cluster
+        place, section = self._worker, node.config.cluster
         assert section is not None
         if self._owns:
             processes = SecondaryWorkerTransport(place.node, self._links)
@@ -106,13 +108,15 @@ class WorkerLinkService(NodeService):
             self.connector = NodeConnector(node, number, self._boot, processes, options, self.tables)
             self.exchange = self.connector.exchange
             processes.start(self.exchange.peers)
-            self._meet = partial(self.exchange.delivery.meeting.begin, processes.expected, section.messages.meeting_s)
-            self._links.use(processes.workers)
+            self._begin_sync = partial(
+                self.exchange.delivery.meeting.begin, processes.expected, section.messages.meeting_s
+            )
+            self._links.set_receiver(processes.workers)
         else:
             self.connector = node[ClusterNodeService].connector
             self.exchange = self.connector.exchange
             place.node = self.exchange.delivery.node
-            self._links.use(node[ClusterNodeService].processes.join(self._links))
+            self._links.set_receiver(node[ClusterNodeService].processes.join(self._links))
         self.work = InternalRpc(
             self.exchange, partial(process_of, place.node),
             lambda process: worker_of(process) if node_of(process) == place.node else -1,
@@ -127,27 +131,27 @@ class WorkerLinkService(NodeService):
 
         ``lost(worker)`` is called when a worker exits or stops responding, and ``back(worker)`` when one connects.
         """
-        self._lost.append(lost)
-        self._back.append(back)
+        self._on_lost.append(lost)
+        self._on_ready.append(back)
 
     def startService(self) -> None:
         """Listen for links and connect to the other workers, which may not have started yet."""
         super().startService()
-        if not self._place.folder:
+        if not self._worker.socket_directory:
             # The path must be short enough for Unix sockets, and private to this user.
-            self._place.folder = tempfile.mkdtemp(prefix="relay-")
-        own, folder = self._place.number, self._place.folder
+            self._worker.socket_directory = tempfile.mkdtemp(prefix="relay-")
+        own, folder = self._worker.number, self._worker.socket_directory
         Path(folder, str(own)).unlink(missing_ok=True)  # left behind if the previous worker was killed
         self._listen(ADDRESS.format(folder, own), AcceptFactory(self._links))
         if not own:
             self._listen(PAGES.format(folder), HandoffFactory(self._listener_contexts))
-        for number in range(self._place.count):
+        for number in range(self._worker.count):
             if number != own:
                 self._links.add(number + 1, ADDRESS.format(folder, number))
         if self._owns:
             self.exchange.start()
         self._links.start()
-        self._meet()
+        self._begin_sync()
 
     def _listen(self, address: str, factory: Factory) -> None:
         endpoint = serverFromString(self._reactor, f"{address}:mode=600:lockfile=0")
@@ -160,21 +164,21 @@ class WorkerLinkService(NodeService):
             self.exchange.stop()
         self._links.stop()
         stopped = DeferredList([maybeDeferred(each.stopListening) for each in self._ports])
-        return stopped if self._place.number else stopped.addBoth(self._remove)
+        return stopped if self._worker.number else stopped.addBoth(self._remove)
 
     @staticmethod
-    def occurred(node: NodeServices, occurrence: LifecycleEvent) -> None:
+    def forward_event(node: NodeServices, occurrence: LifecycleEvent) -> None:
         """Forward a lifecycle event to worker 0, which sends the webhooks."""
         node[WorkerLinkService].work.notify(0, "occurred", in_trace(occurrence))
 
     def _remove(self, _: object) -> None:
-        shutil.rmtree(self._place.folder, ignore_errors=True)
+        shutil.rmtree(self._worker.socket_directory, ignore_errors=True)
 
     def _hello(self, to: int) -> Hello:
         return Hello(VERSION, NAME, self._node, b"", self._boot, to, "", (), os.urandom(NONCE_BYTES))
 
     def _check(self, hello: Hello) -> tuple[int, str] | None:
-        return None if hello.to == self._node else (REFUSED_NODE, f"this is worker {self._place.number}")
+        return None if hello.to == self._node else (REFUSED_NODE, f"this is worker {self._worker.number}")
 
 
 class _Transport(TcpTransport):
@@ -182,24 +186,24 @@ class _Transport(TcpTransport):
 
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
-        self.lines = _Lines(self.reactor, self.options.repeat_s)
+        self.link_log = _WorkerLinkLog(self.reactor, self.options.repeat_s)
 
 
-class _Lines(LinkLog):
+class _WorkerLinkLog(LinkLog):
     __slots__ = ()
 
-    def not_reached(self, node: int, address: str, why: str) -> None:
+    def connect_failed(self, node: int, address: str, why: str) -> None:
         """Log nothing, because the worker is still starting."""
 
     def changed(self, node: int, *, stands: bool) -> None:
         """Log nothing, because the supervisor reports this."""
 
 
-def _each(work: InternalRpc, functions: list[Callable[[int], object]], node: int) -> None:
-    worker = work.who_is(node)
+def _notify_listeners(work: InternalRpc, functions: list[Callable[[int], object]], node: int) -> None:
+    worker = work.process_id(node)
     for each in functions if worker >= 0 else ():
         each(worker)
 
 
-def _nothing(*told: object) -> None:
+def _noop(*told: object) -> None:
     """Ignore a callback."""

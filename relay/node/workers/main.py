@@ -53,7 +53,7 @@ class WorkerProcess:
         levels: LogLevelFilter,
         writer: LogWriter,
     ) -> None:
-        self._place = place
+        self._worker = place
         self._reactor = reactor
         self._writer = writer
         self._draining = False
@@ -78,9 +78,9 @@ class WorkerProcess:
         ticker.clock = reactor
         ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the worker's tick failed", failure))
         reactor.addSystemEventTrigger("before", "shutdown", parts.stopService)
-        reactor.callWhenRunning(self._running)
+        reactor.callWhenRunning(self._finish_startup)
 
-    def _running(self) -> None:
+    def _finish_startup(self) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: self._reactor.callFromThread(self._drain))
         self.parts[SharedStateService].ready.addCallback(self._serve)
@@ -97,7 +97,7 @@ class WorkerProcess:
             self.parts.reconfigure(self._config)
         except ConfigError as error:
             log.error("worker {number} keeps the old configuration: {error}",
-                      number=self._place.number, error=str(error))  # fmt: skip
+                      number=self._worker.number, error=str(error))  # fmt: skip
 
     def _message_received(self, note: ControlMessage, files: list[int]) -> None:
         if note.what == "drain":
@@ -105,7 +105,7 @@ class WorkerProcess:
         elif note.what == "reopen":
             self._writer.close()
         elif not self._draining:
-            self._config = taken(note, files, self._place.sockets)
+            self._config = unpack_config(note, files, self._worker.sockets)
             if self._ready:
                 self._configure()
 
@@ -126,9 +126,9 @@ class WorkerProcess:
             self._reactor.callWhenRunning(self._reactor.stop)
 
 
-def taken(note: ControlMessage, files: list[int], sockets: SharedSockets) -> Config:
+def unpack_config(note: ControlMessage, files: list[int], sockets: SharedSockets) -> Config:
     """Unpack a ``configure`` message: pass its sockets to ``sockets`` and return this worker's configuration."""
-    sockets.give({key: socket.socket(fileno=file) for key, file in zip(note.listeners, files[1:], strict=True)})
+    sockets.replace({key: socket.socket(fileno=file) for key, file in zip(note.listeners, files[1:], strict=True)})
     config = read(files[0])
     sockets.listeners = config.listeners
     # Suppress the informational messages that worker 0 has already logged.
@@ -151,7 +151,7 @@ def main() -> None:
         return
     note, files = found
     sockets = SharedSockets()
-    config = taken(note, files, sockets)
+    config = unpack_config(note, files, sockets)
     choose_reactor(config.reactor)
     from twisted.internet import reactor
 

@@ -36,24 +36,24 @@ class MetricsAggregator:
     """Gathers the metrics of all workers. It also supplies this worker's metrics, from ``families``, on request."""
 
     def __init__(self, node: NodeServices, families: Callable[[], Iterable[Metric]]) -> None:
-        assert node.place is not None
-        self._count = node.place.count
+        assert node.worker is not None
+        self._count = node.worker.count
         self._reactor = node.reactor
         self._links = node[WorkerLinkService]
         self._hub = node[CoreService].hub
         self._families = families
-        self._links.work.register("metrics", None, self._asked)
+        self._links.work.register("metrics", None, self._handle_request)
 
-    def _asked(self, worker: int, _: None, answer: Callable[..., object]) -> None:
+    def _handle_request(self, worker: int, _: None, answer: Callable[..., object]) -> None:
         rows = [
             (each.name, each.documentation, each.type, [(one.name, one.labels, one.value) for one in each.samples])
             for each in self._families()
         ]
         answer(rows, None)
 
-    async def all(self) -> Iterable[Metric]:
+    async def collect_all(self) -> Iterable[Metric]:
         """Return the combined metrics of all workers."""
-        pending = [self._ask(worker) for worker in range(1, self._count)]
+        pending = [self._request_from(worker) for worker in range(1, self._count)]
         found = [rows for _, rows in await DeferredList(pending) if rows is not None]
         families = {each.name: each for each in self._families()}
         for name, text, kind, samples in (row for rows in found for row in rows):
@@ -64,7 +64,7 @@ class MetricsAggregator:
         workers = GaugeMetricFamily("relay_workers", "Processes that serve clients.", value=1 + len(found))
         return [*families.values(), workers]
 
-    def _ask(self, worker: int) -> Deferred[list[Row] | None]:
+    def _request_from(self, worker: int) -> Deferred[list[Row] | None]:
         pending: Deferred[list[Row] | None] = Deferred()
 
         def done(found: list[Row] | None, error: RelayError | None) -> None:
@@ -72,20 +72,20 @@ class MetricsAggregator:
                 pending.callback(found)
 
         self._links.work.request(worker, "metrics", None, list[Row], done)
-        return pending.addTimeout(WAIT_S, self._reactor).addErrback(_late)
+        return pending.addTimeout(WAIT_S, self._reactor).addErrback(_ignore_timeout)
 
     # Users and channels that exist in several workers are counted once.
 
     def _users(self) -> Iterator[tuple[str, int]]:
-        places, workers = self._links.exchange.directory.places, self._workers()
+        places, workers = self._links.exchange.directory.realms, self._workers()
         for name in {*self._hub.realms, *places}:
-            own, others = _of(self._hub, name, "users"), places[name].users.items() if name in places else ()
+            own, others = _realm_table(self._hub, name, "users"), places[name].users.items() if name in places else ()
             yield name, len(own) + sum(each not in own for each, bits in others if bits & workers)
 
     def _channels(self) -> Iterator[tuple[str, int]]:
-        places, workers = self._links.exchange.directory.places, self._workers()
+        places, workers = self._links.exchange.directory.realms, self._workers()
         for name in {*self._hub.realms, *places}:
-            own, others = _of(self._hub, name, "channels"), places[name].members if name in places else None
+            own, others = _realm_table(self._hub, name, "channels"), places[name].members if name in places else None
             more = 0
             if others is not None:
                 more = sum(each not in own for each, bits in others.names.items() if bits & workers)
@@ -95,10 +95,10 @@ class MetricsAggregator:
     def _workers(self) -> int:
         """Return a bitmask that selects this node's workers from among all connected peers."""
         work = self._links.work
-        return sum(each.known.bit for each in self._links.exchange.peers.all if work.who_is(each.node) >= 0)
+        return sum(each.interest.bit for each in self._links.exchange.peers.all if work.process_id(each.node) >= 0)
 
 
-def _of(hub: Hub, realm: str, what: str) -> Any:
+def _realm_table(hub: Hub, realm: str, what: str) -> Any:
     place = hub.realms.get(realm)
     return {} if place is None else getattr(place, what)
 
@@ -115,6 +115,6 @@ def _add(family: Metric, samples: list[tuple[str, dict[str, str], float]]) -> No
         family.samples[at] = before._replace(value=total)
 
 
-def _late(failure: Failure) -> None:
+def _ignore_timeout(failure: Failure) -> None:
     """Skip a worker that timed out. Any other error is a bug and propagates."""
     failure.trap(TimeoutError)

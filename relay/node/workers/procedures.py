@@ -50,7 +50,7 @@ class ProcedureProxy:
         for kind in (KeyValueProcedures, ClusterProcedures, AppConfig, BackupProcedures):
             found = routes_of(object.__new__(kind), "", True)  # for the names only
             hub.provide({name: self for each in found for name in each.names})
-        work.register("raft goes on", tuple[int, ReplyBody], self._more)
+        work.register("raft goes on", tuple[int, ReplyBody], self._partial_reply)
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Forward a call to worker 0 and pass its replies to ``answer``."""
@@ -68,7 +68,7 @@ class ProcedureProxy:
         """Raise ``NoProvider``, because these procedures accept calls only."""
         raise errors.NoProvider(f"{message.name} accepts no pushes", temporary=False)
 
-    def _more(self, worker: int, told: tuple[int, ReplyBody], answer: Answer) -> None:
+    def _partial_reply(self, worker: int, told: tuple[int, ReplyBody], answer: Answer) -> None:
         if told[0] in self._open:
             self._reply(self._open[told[0]], told[1], True)
 
@@ -90,12 +90,12 @@ class _RemoteResponder:
     def __init__(self, more: Callable[[ReplyBody], object], end: Answer) -> None:
         self.done = False
         self.on_cancel: Callable[[], None] | None = None
-        self._more = more
+        self._send_partial = more
         self._end = end
 
     def reply(self, body: bytes, codec: int, more: bool = False, fields: dict[int, Any] | None = None) -> None:
         if more and not self.done:
-            self._more((body, codec))
+            self._send_partial((body, codec))
         elif not self.done:
             self.done = True
             self._end((body, codec), None)
@@ -121,7 +121,7 @@ class ProcedureServer:
         work.register("raft", ForwardedCall, self._handle_call)
         work.register("raft no more", int, lambda worker, number, answer: self._cancel((worker, number)))
 
-    def lost(self, worker: int) -> None:
+    def worker_lost(self, worker: int) -> None:
         """Cancel the calls of a worker that has gone away."""
         for key in [key for key in self._open if key[0] == worker]:
             self._cancel(key)

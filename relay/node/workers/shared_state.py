@@ -21,7 +21,7 @@ from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.history_fanout import HistoryFanout
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.cluster.routing.queue_transport import QueueTransport
-from relay.cluster.routing.remote_history import HistoryServer, RemoteHistory, Told
+from relay.cluster.routing.remote_history import HistoryServer, RemoteHistory, StoredPublication
 from relay.core.channels.replicated_last_values import STEP, ReplicatedLastValues
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.queues.cluster.leader import QueueLeader
@@ -77,37 +77,37 @@ class SharedStateService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         self.ready: Deferred[None] = Deferred()
-        assert node.place is not None
+        assert node.worker is not None
         links = node[WorkerLinkService]
         self._node = node
-        self._number = node.place.number
+        self._number = node.worker.number
         self._core = core = node[CoreService]
         self._exchange = links.exchange
         self._links = links
         self._histories: dict[str, ISharedHistory] = {}
         work = self._work = links.work
-        self._learnt = ReplicatedLastValues(core.hub, core.router.last_values)
-        self._telling = HistoryFanout(links.exchange, work, core.hub.wheel, core.router.histories.told)
+        self._replicated_values = ReplicatedLastValues(core.hub, core.router.last_values)
+        self._fanout = HistoryFanout(links.exchange, work, core.hub.wheel, core.router.histories.told)
         section = node.config.cluster
-        self._shares = is_replicated(node.config)
+        self._replicated = is_replicated(node.config)
         """Whether histories and queues are replicated across a cluster."""
-        self._look: Callable[[], object] = _nothing
-        self._begun: Callable[[], object] = _nothing
+        self._poll: Callable[[], object] = _noop
+        self._on_started: Callable[[], object] = _noop
         self._settled: Callable[[], Deferred[None]] | None = None
-        self._settle: Callable[[Callable[[], object]], object] = _at_once
+        self._settle: Callable[[Callable[[], object]], object] = _call_now
         (self._follow if self._number else self._serve)(work)
-        links.follow(self._telling.lost, _nothing if self._number else self._telling.back)
+        links.follow(self._fanout.worker_lost, _noop if self._number else self._fanout.worker_ready)
         if section is not None:
             (self._follow_cluster if self._number else self._serve_cluster)(work)
-        if not self._shares:
+        if not self._replicated:
             registry = core.router.queues.registry
             self._share_queues(PrimaryQueueRouting(work.node_of(0), links.exchange, lambda: registry.is_open))
-        if self._number or not self._shares:
+        if self._number or not self._replicated:
             links.connector.migrations.share(lambda then: self._settle(partial(self._catch_up, then)))
 
     def tick(self, now_s: float) -> None:
         """Send any change in the cluster's state to the other workers."""
-        self._look()
+        self._poll()
 
     def history(self, kind: str) -> IHistory:
         """Return the ``memory`` or ``durable`` history store that all workers share."""
@@ -129,7 +129,7 @@ class SharedStateService(NodeService):
         hub, router = self._core.hub, self._core.router
         queues = router.queues
         clients = QueueProxy(hub, nodes, queues.hosted, router.behind, self._core.prefix)
-        nodes.use(QueueLeader(hub, nodes, queues), clients, hub.wheel)
+        nodes.attach(QueueLeader(hub, nodes, queues), clients, hub.wheel)
         queues.join(clients)
         return clients
 
@@ -140,15 +140,17 @@ class SharedStateService(NodeService):
         from relay.node.workers.cluster import ClusterServer
         from relay.node.workers.procedures import ProcedureServer
 
-        assert self._node.place is not None
+        assert self._node.worker is not None
         member, hub = self._node[ClusterNodeService], self._core.hub
-        workers = ClusterServer(member, work, self._node.place.count, self._telling, partial(hub.clock.callLater, 0))
-        self._look = workers.look
-        self._links.follow(ProcedureServer(hub, work).lost, workers.greet)
+        workers = ClusterServer(member, work, self._node.worker.count, self._fanout, partial(hub.clock.callLater, 0))
+        self._poll = workers.poll
+        self._links.follow(ProcedureServer(hub, work).worker_lost, workers.send_state)
         stores = member.stores
         if stores is not None:
             # Each node's worker 0 notifies its own workers when it applies the entry.
-            own = HistoryServer(stores.history, lambda _, done: self._telling.tell((), done), self._telling.when_known)
+            own = HistoryServer(
+                stores.history, lambda _, done: self._fanout.send_batch((), done), self._fanout.when_synced
+            )
             own.serve("durable", work)
 
             def told(worker: int, _: None, answer: Answer) -> None:
@@ -168,16 +170,16 @@ class SharedStateService(NodeService):
         clients: QueueProxy | None = None
         self.member = RemoteClusterBackend(known)
         ProcedureProxy(hub, work, section.api == "local")
-        if not self._shares:
+        if not self._replicated:
             return
         clients = self._share_queues(RemoteQueues(self._exchange, known))
         memory = MemoryNode(known, self._exchange, core.router.histories, hub.wheel, hub.clock)
         self._histories["memory"], self._settle = memory.history, memory.settle
-        work.register("learn", list[LastValue], lambda worker, values, answer: self._learnt.learn(values))
+        work.register("learn", list[LastValue], lambda worker, values, answer: self._replicated_values.learn(values))
         sessions = RemoteSessions(work, known, core.prefix, secrets.randbits(NUMBER_BITS))
         replicated = ReplicatedSessions(hub, core.sessions, sessions)
         sessions.serve(replicated)
-        self._begun, self._settled = replicated.start, replicated.settled
+        self._on_started, self._settled = replicated.start, replicated.settled
 
     def drain(self) -> Deferred[None] | None:
         """Wait until this worker's session changes have reached the cluster."""
@@ -188,9 +190,9 @@ class SharedStateService(NodeService):
     def _serve(self, work: InternalRpc) -> None:
         storage, hub = self._node[StorageService], self._core.hub
         stores = storage.stores
-        own_stores = () if self._shares else (stores.history_memory, stores.history_durable)
+        own_stores = () if self._replicated else (stores.history_memory, stores.history_durable)
         for kind, store in zip(HISTORIES, own_stores, strict=False):
-            own = self._histories[kind] = HistoryServer(store, self._telling.tell, self._telling.when_known)
+            own = self._histories[kind] = HistoryServer(store, self._fanout.send_batch, self._fanout.when_synced)
             own.serve(kind, work)
 
         def seen(worker: int, batch: list[tuple[str, str, int]], answer: Answer) -> None:
@@ -218,9 +220,9 @@ class SharedStateService(NodeService):
         work.register("last seen", tuple[str, str], last_seen)
         work.register("keep values", list[LastValue], keep)
         work.register("occurred", LifecycleEvent, occurred)
-        work.register("values", None, self._begins)
+        work.register("values", None, self._handle_initial_state)
 
-    def _begins(self, worker: int, _: None, answer: Answer) -> None:
+    def _handle_initial_state(self, worker: int, _: None, answer: Answer) -> None:
         """Answer a worker's request for the initial state, but only once worker 0 has finished starting.
 
         Worker 0 may still be waiting for its cluster and for the list of revoked tokens.
@@ -248,12 +250,12 @@ class SharedStateService(NodeService):
             self._histories[kind] = RemoteHistory(kind, work, lambda: self._exchange.interest.version)
         told = self._core.router.histories.told
 
-        def stored(worker: int, rows: list[Told], answer: Answer) -> None:
+        def stored(worker: int, rows: list[StoredPublication], answer: Answer) -> None:
             for row in rows:
                 told(*row)
 
         def values(worker: int, found: list[LastValue], answer: Answer) -> None:
-            self._learnt.found(found, _nothing)
+            self._replicated_values.found(found, _noop)
 
         def missed(worker: int, content: None, answer: Answer) -> None:
             """Handle a notice that this worker has missed some publications.
@@ -267,14 +269,14 @@ class SharedStateService(NodeService):
                 for session in dict.fromkeys(session for each in channels for session in each.members):
                     session.close(kinds.UNAVAILABLE, "this worker was unresponsive and missed messages; reconnect")
 
-        work.register("stored", list[Told], stored)
+        work.register("stored", list[StoredPublication], stored)
         work.register("missed", None, missed)
         work.register("values", list[LastValue], values)
 
     def startService(self) -> None:
         """Request the current state from worker 0."""
         super().startService()
-        self._begun()
+        self._on_started()
         if self._number:
             self._begin()
 
@@ -288,9 +290,9 @@ class SharedStateService(NodeService):
         self._work.request(0, "values", None, None, told)
 
 
-def _at_once(then: Callable[[], object]) -> None:
+def _call_now(then: Callable[[], object]) -> None:
     then()
 
 
-def _nothing(*told: Any) -> None:
+def _noop(*told: Any) -> None:
     """Ignore a callback."""

@@ -42,7 +42,7 @@ class WorkerTables:
         self._count = count
         self._tables = tables
         self._work = work
-        self._known: dict[tuple[str, str], bytes] = {}
+        self._rows: dict[tuple[str, str], bytes] = {}
 
     def serve(self, work: InternalRpc) -> None:
         """Register the RPC handlers for changes from other workers."""
@@ -67,22 +67,22 @@ class WorkerTables:
             Deferred.fromCoroutine(shared.put(*row)).addCallbacks(lambda _: answer(None, None), failed)
 
         def want(worker: int, row: Row, answer: Answer) -> None:
-            shared.want_for_another(*row)
+            shared.write_for_worker(*row)
             answer(None, None)
 
         def changed(table: str, key: str, value: bytes | None) -> None:
             if table in self._tables:
-                self._note(table, key, value)
+                self._update_row(table, key, value)
                 work.notify_all(self._count, "changed", [(table, key, value)])
 
         work.register("put", tuple[str, str, bytes], put)
         work.register("want", Row, want)
         shared.on_changed.append(changed)
 
-    def greet(self, worker: int) -> None:
+    def send_all_rows(self, worker: int) -> None:
         """In worker 0, send all rows to a worker that has just connected."""
         if not self._number:
-            rows = [(table, name, value) for (table, name), value in self._known.items()]
+            rows = [(table, name, value) for (table, name), value in self._rows.items()]
             for at in range(0, len(rows), ROWS_MAX):
                 self._work().notify(worker, "changed", rows[at : at + ROWS_MAX])
 
@@ -91,14 +91,16 @@ class WorkerTables:
     async def put(self, table: str, name: str, value: bytes) -> None:
         """Set a row on all workers. May raise ``RelayError``."""
         done: Deferred[None] = Deferred()
-        self._ask("put", (table, name, value), lambda _, error: done.errback(error) if error else done.callback(None))
+        self._submit(
+            "put", (table, name, value), lambda _, error: done.errback(error) if error else done.callback(None)
+        )
         await done
 
     def want(self, table: str, name: str, value: bytes | None) -> None:
         """Set a row without waiting, or delete it if ``value`` is None."""
-        self._ask("want", (table, name, value), _done)
+        self._submit("want", (table, name, value), _done)
 
-    def _ask(self, what: str, row: Row, done: Answer) -> None:
+    def _submit(self, what: str, row: Row, done: Answer) -> None:
         if self._number:
             self._work().request(0, what, row, None, done)
         else:
@@ -112,15 +114,15 @@ class WorkerTables:
 
     def _changed(self, rows: list[Row]) -> None:
         for table, name, value in rows:
-            before = self._note(table, name, value)
+            before = self._update_row(table, name, value)
             if value != before:
                 self._tables[table](value, before)
 
-    def _note(self, table: str, name: str, value: bytes | None) -> bytes | None:
+    def _update_row(self, table: str, name: str, value: bytes | None) -> bytes | None:
         """Update the local copy of a row and return its previous value."""
-        before = self._known.pop((table, name), None)
+        before = self._rows.pop((table, name), None)
         if value is not None:
-            self._known[table, name] = value
+            self._rows[table, name] = value
         return before
 
 

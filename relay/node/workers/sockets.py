@@ -44,33 +44,33 @@ class SharedSockets:
         self.listeners: tuple[Listener, ...] = ()
         """In a secondary worker, all of the node's listeners, including those that only worker 0 serves."""
         self._count = count
-        self._given = given or {}
-        self._made: dict[Key, list[socket.socket]] = {}
+        self._inherited = given or {}
+        self._created: dict[Key, list[socket.socket]] = {}
 
-    def own(self, listener: Listener) -> socket.socket | None:
+    def local_socket(self, listener: Listener) -> socket.socket | None:
         """Return this process's socket for ``listener``, or None if it is not shared. May raise ``OSError``."""
         if not self._count:
-            return self._given.get(_key(listener))
-        return self._all(listener)[0] if can_share(listener) else None
+            return self._inherited.get(_key(listener))
+        return self._sockets_for(listener)[0] if can_share(listener) else None
 
-    def of(self, number: int, listeners: Iterable[Listener]) -> dict[Key, socket.socket]:
+    def for_worker(self, number: int, listeners: Iterable[Listener]) -> dict[Key, socket.socket]:
         """Return the sockets for worker ``number``, recreating any that were closed. May raise ``OSError``."""
         found = {}
         for each in listeners:
             if can_share(each):
-                made = self._all(each)
+                made = self._sockets_for(each)
                 if made[number].fileno() < 0:
-                    made[number] = _bound(_at_port(each, made[0].getsockname()[1]))
+                    made[number] = _bind(_with_port(each, made[0].getsockname()[1]))
                 found[_key(each)] = made[number]
         return found
 
-    def give_up(self, number: int) -> None:
+    def close_for_worker(self, number: int) -> None:
         """Close the TCP sockets of a worker that will be down for a while, so that new connections go to other workers.
 
         Sockets on privileged ports stay open, because they could not be bound again. UDP sockets also stay open, so
         that each client's datagrams continue to reach the same worker.
         """
-        for made in self._made.values():
+        for made in self._created.values():
             each = made[number]
             if each.fileno() < 0:
                 continue
@@ -78,27 +78,27 @@ class SharedSockets:
                 if each.getsockname()[1] >= FREE_PORT or os.geteuid() == 0:
                     each.close()
 
-    def give(self, given: dict[Key, socket.socket]) -> None:
+    def replace(self, given: dict[Key, socket.socket]) -> None:
         """Replace this worker's sockets, closing the previous ones."""
-        before, self._given = self._given, given
+        before, self._inherited = self._inherited, given
         for each in before.values():
             each.close()
 
-    def keep(self, listeners: Iterable[Listener]) -> None:
+    def retain(self, listeners: Iterable[Listener]) -> None:
         """Close the sockets of every listener that is not in ``listeners``."""
         wanted = {_key(each) for each in listeners}
-        for key in self._made.keys() - wanted:
-            made = self._made.pop(key)
+        for key in self._created.keys() - wanted:
+            made = self._created.pop(key)
             if made[0].family == socket.AF_UNIX and key[1].startswith("unix:"):
                 Path(made[0].getsockname()).unlink(missing_ok=True)
             for each in made:
                 each.close()
 
-    def _all(self, listener: Listener) -> list[socket.socket]:
+    def _sockets_for(self, listener: Listener) -> list[socket.socket]:
         key = _key(listener)
-        found = self._made.get(key)
+        found = self._created.get(key)
         if found is None:
-            found = self._made[key] = list(_sockets(listener, self._count))
+            found = self._created[key] = list(_sockets(listener, self._count))
         return found
 
 
@@ -106,22 +106,22 @@ def _sockets(listener: Listener, count: int) -> Iterator[socket.socket]:
     """Yield ``count`` sockets for one listener. May raise ``OSError`` or ``ConfigError``."""
     kind = endpoint_words(listener.address)[0]
     if kind in ("unix", "systemd"):
-        first = unix_socket(listener) if kind == "unix" else _passed(listener)
+        first = unix_socket(listener) if kind == "unix" else _systemd_socket(listener)
         yield first
         yield from (first.dup() for _ in range(1, count))
         return
-    first = _bound(listener)
+    first = _bind(listener)
     yield first
-    listener = _at_port(listener, first.getsockname()[1])
+    listener = _with_port(listener, first.getsockname()[1])
     for _ in range(1, count):
-        yield _bound(listener)
+        yield _bind(listener)
 
 
-def _bound(listener: Listener) -> socket.socket:
+def _bind(listener: Listener) -> socket.socket:
     return shared_socket(listener) if listener.transport == "stream" else bound_socket(listener.address, True)
 
 
-def _passed(listener: Listener) -> socket.socket:
+def _systemd_socket(listener: Listener) -> socket.socket:
     """Return the socket that systemd passed for the listener."""
     found = serverFromString(cast(Any, None), listener.address)  # no reactor is needed to read it
     assert isinstance(found, AdoptedStreamServerEndpoint)
@@ -137,7 +137,7 @@ def _key(listener: Listener) -> Key:
     return listener.label, listener.address
 
 
-def _at_port(listener: Listener, port: int) -> Listener:
+def _with_port(listener: Listener, port: int) -> Listener:
     """Return ``listener`` with its port set to ``port``, so that all workers bind the same port as the first socket."""
     words = endpoint_words(listener.address)
     if words[0] == "udp":

@@ -1,6 +1,6 @@
 """Starts, reconfigures, restarts and stops the secondary workers from worker 0.
 
-A worker that exits is restarted immediately if it ran for at least ``LIVED_S`` seconds. Otherwise it is restarted after
+A worker that exits is restarted immediately if it ran for at least ``STABLE_S`` seconds. Otherwise it is restarted after
 a delay that starts at 1 second and doubles each time, up to 10 seconds. No worker is restarted once the node is
 shutting down.
 """
@@ -19,13 +19,13 @@ from twisted.logger import Logger
 from relay.config import Config
 from relay.errors import ConfigError
 from relay.node.service import NodeService, NodeServices
-from relay.node.workers.control_channel import ControlChannel, ControlMessage, pair, written
+from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_to_fd, pair
 from relay.node.workers.identity import WorkerIdentity
 from relay.util.backoff import Backoff
 
 log = Logger(namespace="relay.workers")
 
-LIVED_S: Final = 5.0
+STABLE_S: Final = 5.0
 RESTART_S: Final = 1.0
 RESTART_S_MAX: Final = 10.0
 STOP_S: Final = 15.0
@@ -47,7 +47,7 @@ class Worker:
         self.process: subprocess.Popen[bytes] | None = None
         self._supervisor = supervisor
         self._channel: ControlChannel | None = None
-        self._began = 0.0
+        self._started_at_s = 0.0
         self._backoff = Backoff(RESTART_S, RESTART_S_MAX)
         self._call: IDelayedCall | None = None
 
@@ -66,7 +66,7 @@ class Worker:
 
     def _run(self) -> None:
         supervisor = self._supervisor
-        self._began = supervisor.reactor.seconds()
+        self._started_at_s = supervisor.reactor.seconds()
         own, theirs = pair()
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(each or os.getcwd() for each in sys.path)}
         try:
@@ -79,7 +79,7 @@ class Worker:
             raise
         finally:
             theirs.close()
-        self._channel = ControlChannel(own, supervisor.reactor, self._message_received, self._lost)
+        self._channel = ControlChannel(own, supervisor.reactor, self._message_received, self._channel_lost)
         self.configure(supervisor.config)
 
     def configure(self, config: Config) -> None:
@@ -88,28 +88,28 @@ class Worker:
             return
         supervisor = self._supervisor
         try:
-            sockets = supervisor.place.sockets.of(self.number, config.listeners)
-            file = written(config)
+            sockets = supervisor.identity.sockets.for_worker(self.number, config.listeners)
+            file = config_to_fd(config)
         except (ConfigError, OSError) as error:
             log.error("worker {number} cannot listen: {error}", number=self.number, error=str(error))
             self._channel.close()  # it is started again later
             return
-        place = supervisor.place
+        place = supervisor.identity
         note = ControlMessage(
-            "configure", self.number, place.count, place.folder, place.start, place.path, place.logfile, tuple(sockets),
-            node=place.node,
+            "configure", self.number, place.count, place.socket_directory, place.start, place.path, place.logfile,
+            tuple(sockets), node=place.node,
         )  # fmt: skip
         try:
             self._channel.send(note, [file, *(each.fileno() for each in sockets.values())])
         finally:
             os.close(file)
 
-    def tell(self, what: str) -> None:
+    def send_control(self, what: str) -> None:
         """Send a control message that has no arguments."""
         if self._channel is not None:
             self._channel.send(ControlMessage(what))
 
-    def give_up(self) -> None:
+    def cancel_restart(self) -> None:
         """Cancel a scheduled restart."""
         if self._call is not None:
             self._call.cancel()
@@ -118,11 +118,11 @@ class Worker:
     def _message_received(self, note: ControlMessage, files: list[int]) -> None:
         if note.what == "up":
             self.up = True
-            self._supervisor.came()
+            self._supervisor.worker_started()
         else:
             log.error("worker {number} cannot start: {error}", number=self.number, error=note.text)
 
-    def _lost(self) -> None:
+    def _channel_lost(self) -> None:
         """Kill and restart the worker after its control channel has closed."""
         self._channel = None
         self.up = False
@@ -132,12 +132,12 @@ class Worker:
         process.kill()
         status = process.wait()
         self.process = None
-        if supervisor.reactor.seconds() - self._began >= LIVED_S:
+        if supervisor.reactor.seconds() - self._started_at_s >= STABLE_S:
             self._backoff.reset()
             wait_s = 0.0
         else:
             wait_s = self._backoff.next_s()
-            supervisor.place.sockets.give_up(self.number)
+            supervisor.identity.sockets.close_for_worker(self.number)
         log.error(
             "worker {number} ended ({how}); its clients reconnect, and it starts again{later}",
             number=self.number, how=f"signal {-status}" if status < 0 else f"status {status}",
@@ -150,13 +150,13 @@ class WorkerSupervisor(NodeService):
     """Supervises all secondary workers. It runs in worker 0 only."""
 
     def __init__(self, node: NodeServices) -> None:
-        assert node.place is not None
-        self.place: WorkerIdentity = node.place
+        assert node.worker is not None
+        self.identity: WorkerIdentity = node.worker
         self.reactor = node.reactor
         self.config = node.config
         self.stopping = False
         self._handing_over_until_s = 0.0
-        self.workers = [Worker(number, self) for number in range(1, self.place.count)]
+        self.workers = [Worker(number, self) for number in range(1, self.identity.count)]
 
     def startService(self) -> None:
         """Start the workers."""
@@ -164,40 +164,40 @@ class WorkerSupervisor(NodeService):
         for each in self.workers:
             each.start()
 
-    def came(self) -> None:
+    def worker_started(self) -> None:
         """Record that a worker has started. Once all workers are up, set ``WorkerIdentity.complete``."""
-        if not self.place.complete and all(each.up for each in self.workers):
-            self.place.complete = True
-            log.info("{count} workers serve the clients", count=self.place.count)
+        if not self.identity.complete and all(each.up for each in self.workers):
+            self.identity.complete = True
+            log.info("{count} workers serve the clients", count=self.identity.count)
 
     def reconfigure(self, config: Config) -> None:
         """Send the workers the new configuration, which this process has already applied."""
         self.config = config
-        self.place.sockets.keep(config.listeners)
+        self.identity.sockets.retain(config.listeners)
         for each in self.workers:
             each.configure(config)
 
     def reopen(self) -> None:
         """Have the workers reopen the log file."""
         for each in self.workers:
-            each.tell("reopen")
+            each.send_control("reopen")
 
     def drain(self) -> None:
         """Have the workers drain their clients while this process drains its own."""
         self.stopping = True
         self._handing_over_until_s = self.reactor.seconds() + self.config.timing.handover_max_s
         # Close the socket copies too, or the kernel would queue connections that no worker accepts.
-        self.reactor.callLater(self.config.timing.unready_s, self.place.sockets.keep, ())
+        self.reactor.callLater(self.config.timing.unready_s, self.identity.sockets.retain, ())
         for each in self.workers:
-            each.give_up()
-            each.tell("drain")
+            each.cancel_restart()
+            each.send_control("drain")
 
     def stopService(self) -> Deferred[None]:
         """Wait for the workers to exit, because they depend on this process's services until then."""
         super().stopService()
         if not self.stopping:
             self.drain()
-        self.place.sockets.keep(())
+        self.identity.sockets.retain(())
         ended: Deferred[None] = Deferred()
         until = max(self.reactor.seconds() + STOP_S, self._handing_over_until_s + HANDED_OVER_S)
         running = [each.process for each in self.workers if each.process is not None]

@@ -11,7 +11,7 @@ import secrets
 from functools import partial
 from typing import Any, Final
 
-from relay.cli.raft_run import ask
+from relay.cli.raft_run import call_raft
 from relay.client.aio import Client, connect
 from relay.errors import NotFound
 from relay.test.campaigns.faults_cluster import CLIENT, FaultNode, patiently, read_history, until
@@ -61,7 +61,7 @@ class Canaries:
             await asyncio.gather(*(self._fill(client.enqueue, *each) for each in self._queues.items()))
             await asyncio.gather(*(self._fill(client.publish, *each) for each in self._channels.items()))
             key, value = f"{self.tag}/{len(self._keys)}", f"through node {node.node}"
-            await patiently(partial(ask, client, "put", key=key, value=value))
+            await patiently(partial(call_raft, client, "put", key=key, value=value))
             self._keys[key] = value
 
     async def check(self, node: FaultNode) -> list[str]:
@@ -98,6 +98,6 @@ class Canaries:
 
 async def _value(client: Client, key: str) -> str | None:
     try:
-        return str((await patiently(partial(ask, client, "get", key=key)))["value"])
+        return str((await patiently(partial(call_raft, client, "get", key=key)))["value"])
     except NotFound:
         return None

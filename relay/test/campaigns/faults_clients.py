@@ -8,7 +8,7 @@ import time
 from functools import partial
 from typing import Any, Final
 
-from relay.cli.raft_run import Answer, ask
+from relay.cli.raft_run import Answer, call_raft
 from relay.client.aio import Client, connect
 from relay.errors import Conflict, Gone, NotFound, RelayError
 from relay.test.campaigns.faults_cluster import CLIENT, WAIT_S, patiently
@@ -106,14 +106,14 @@ class Traffic:
         client = self._clients[node][0]
         for number in range(KEYS):
             await self._do(client, f"{self.prefix}k{number}", "read", None)
-        answer = await patiently(partial(ask, client, "range", prefix=self.prefix))
+        answer = await patiently(partial(call_raft, client, "range", prefix=self.prefix))
         return int(answer["revision"])
 
     async def pairs(self, node: int) -> list[tuple[str, str, int]]:
         """Read the round's keys linearizably from ``node``, and return each with its value and revision."""
         client, found, start = self._clients[node][0], [], ""
         while True:
-            answer = await patiently(partial(ask, client, "range", prefix=self.prefix, start=start))
+            answer = await patiently(partial(call_raft, client, "range", prefix=self.prefix, start=start))
             found += [(each["key"], each["value"], each["revision"]) for each in answer["pairs"]]
             start = answer["next"]
             if not start:
@@ -121,12 +121,12 @@ class Traffic:
 
     async def forget(self, node: int) -> None:
         """Delete the round's keys."""
-        await patiently(partial(ask, self._clients[node][0], "delete", prefix=self.prefix))
+        await patiently(partial(call_raft, self._clients[node][0], "delete", prefix=self.prefix))
 
     async def status(self, node: int) -> Answer | None:
         """Return the node's view of the first Raft group, or None if it does not respond."""
         try:
-            return await ask(self._clients[node][0], "status") if node in self._clients else None
+            return await call_raft(self._clients[node][0], "status") if node in self._clients else None
         except RelayError:
             return None
 
@@ -177,10 +177,10 @@ class Traffic:
         call = record.begin(key, action, argument, time.monotonic())
         try:
             if action == "read":
-                found = str((await ask(client, "get", key=key))["value"]).rstrip(PADDING)
+                found = str((await call_raft(client, "get", key=key))["value"]).rstrip(PADDING)
                 record.end(call, "done", time.monotonic(), found)
                 return found
-            answer = await ask(client, "put", key=key, value=(call.value + padding), **_condition(call))
+            answer = await call_raft(client, "put", key=key, value=(call.value + padding), **_condition(call))
             record.end(call, "done", time.monotonic(), revision=answer["revision"])
             self._revision = max(self._revision, answer["revision"])
             return ""

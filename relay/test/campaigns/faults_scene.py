@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from relay.cli.raft_run import ask
+from relay.cli.raft_run import call_raft
 from relay.client.aio import connect
 from relay.errors import RelayError
 from relay.test.campaigns.faults_canaries import Canaries
@@ -233,7 +233,7 @@ class Scene:
                     return  # the other nodes have already made it the leader while rebalancing
                 client = await connect(self.cluster.nodes[leader].url, options=ONCE)
                 try:
-                    await ask(client, name, node=node)
+                    await call_raft(client, name, node=node)
                     return
                 finally:
                     await client.close()

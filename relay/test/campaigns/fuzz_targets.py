@@ -449,12 +449,12 @@ def link_target():
         (lambda data: side(b"secret", hello_of(2)).receive(data), [hello]),
         (lambda data: Deframer(100_000).add(data), [sized(hello), len(hello).to_bytes(4, "little") + hello]),
         (lambda data: list(f.decode_raft(data)), [f.encode_raft([f.raft_part(1, raft)] * 2)]),
-        (f.decode_beats, [f.encode_beats([f.Heartbeat(1, 2, 3, b"c", False)])]),
-        (f.decode_beats_back, [f.encode_beats_back([f.HeartbeatResponse(1, 2, b"c")])]),
+        (f.decode_heartbeats, [f.encode_heartbeats([f.Heartbeat(1, 2, 3, b"c", False)])]),
+        (f.decode_heartbeat_responses, [f.encode_heartbeat_responses([f.HeartbeatResponse(1, 2, b"c")])]),
         (f.decode_propose, [f.encode_propose(f.Propose(1, 2, 3, [b"data"]))]),
-        (f.decode_placed, [f.encode_placed(f.ProposeResponse(1, 2, 3, 4, 5, 6))]),
+        (f.decode_propose_response, [f.encode_propose_response(f.ProposeResponse(1, 2, 3, 4, 5, 6))]),
         (f.decode_chunk, [f.encode_chunk(f.SnapshotChunk(1, 2, 3, 4, True, raft, b"data"))]),
-        (f.decode_chunk_back, [f.encode_chunk_back(f.SnapshotChunkResponse(1, 2, 3, 4, True))]),
+        (f.decode_chunk_response, [f.encode_chunk_response(f.SnapshotChunkResponse(1, 2, 3, 4, True))]),
         (read_records, [routing.frame_of([each]) for each in records]),
     )
 

@@ -21,7 +21,7 @@ from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.kv.commands import Compare, Get, Limits, Put, Result, Txn
 from relay.cluster.kv.machine import KeyValueMachine
-from relay.cluster.links.frames import PLACED
+from relay.cluster.links.frames import PROPOSE_RESPONSE
 from relay.errors import RelayError
 from relay.test.support.clusters import group_cluster
 from relay.test.support.models.linearizability import Operation, linearizable
@@ -101,7 +101,7 @@ class Run:
             case 4 | 5:
                 self.mend()
             case 6:
-                self.cluster.delay_s = lambda lane, frame: 5.0 if frame[0] == PLACED else group_cluster.STEP_S
+                self.cluster.delay_s = lambda lane, frame: 5.0 if frame[0] == PROPOSE_RESPONSE else group_cluster.STEP_S
             case 7 | 8:
                 self.cluster.delay_s = lambda lane, frame: group_cluster.STEP_S
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cli.nat import in_words
+from relay.cli.nat import describe_network
 from relay.client.direct.nat_report import NatReport
 from relay.test.campaigns.nat_matrix import MESSAGES, Matrix
 from relay.test.support.requirements import require
@@ -28,7 +28,7 @@ WORDS = {
 
 def says(words: tuple[str, ...]) -> Callable[[NatReport], bool]:
     """Return a predicate for whether the output of ``relay nat`` would contain all of ``words``."""
-    return lambda network: all(each in " ".join(in_words(network)) for each in words)
+    return lambda network: all(each in " ".join(describe_network(network)) for each in words)
 
 
 class MatrixTests(SynchronousTestCase):

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final
 
 import relay
-from relay.cli.raft_run import ask
+from relay.cli.raft_run import call_raft
 from relay.client.aio import connect
 from relay.test.campaigns import faults
 from relay.test.campaigns.faults_canaries import Canaries
@@ -120,7 +120,7 @@ async def _write_ballast(node: FaultNode) -> None:
     """Write so much to every group that its log is compacted."""
     async with await connect(node.url, options=CLIENT) as client:
         writes = [partial(client.publish, channel, bytes(BALLAST_BYTES)) for channel in BALLAST_CHANNELS]
-        writes.append(partial(ask, client, "put", key="ballast", value="-" * BALLAST_BYTES))
+        writes.append(partial(call_raft, client, "put", key="ballast", value="-" * BALLAST_BYTES))
         for _ in range(BALLAST_MESSAGES):
             await asyncio.gather(*map(patiently, writes))
 

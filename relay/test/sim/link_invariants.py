@@ -68,7 +68,7 @@ class LinkInvariants:
         """Check that ``node`` keeps waiting for replies from other peers when it loses its link to ``other``."""
         exchange = self._cluster.messages[node]
         asked = exchange.delivery.queries._pending
-        others = sum(each.known.bit for each in exchange.peers.all if each.node != other)
+        others = sum(each.interest.bit for each in exchange.peers.all if each.node != other)
         waiting = [number for number, each in asked.items() if each.waiting & others]
         yield
         if not all(number in asked for number in waiting):
@@ -78,7 +78,7 @@ class LinkInvariants:
         """Check the invariants after ``node`` has handled a frame from ``source``."""
         exchange = self._cluster.messages[node]
         peer = exchange.peers.by_node[source]
-        known, about = peer.known, peer.about
+        known, about = peer.interest, peer.info
         if known.version > self._known[node, known.boot]:
             self._known[node, known.boot] = known.version
         if about is not None:
@@ -91,8 +91,8 @@ class LinkInvariants:
             self._violated(f"node {node}, behind a frame of {source}: {wrong}")
 
     def _link(self, node: int, exchange: MessageExchange, peer: PeerNode) -> str:
-        if not exchange.peers.usable & peer.known.bit:
-            return "" if peer.away else "it is not used, and nothing will be compared when it is back"
+        if not exchange.peers.usable & peer.interest.bit:
+            return "" if peer.was_unusable else "it is not used, and nothing will be compared when it is back"
         if peer.lost_at is not None:
             return "it is used, and will be given up"
         boot, other = exchange.interest.boot, peer.node
@@ -103,11 +103,11 @@ class LinkInvariants:
         return ""
 
     def _knowledge(self, exchange: MessageExchange, peer: PeerNode) -> str:
-        known = peer.known
+        known = peer.interest
         bits = {key: each for key, each in known.bits.items() if key not in known.stale} if known.stale else known.bits
         if known.version and bits != self._had.get((known.boot, known.version)):
             return f"that is not what it had at version {known.version}: {bits}"
-        place = exchange.directory.places.get(REALM)
+        place = exchange.directory.realms.get(REALM)
         if place is None:
             return ""
         for table, bit in ((place.members, HERE), (place.watchers, WATCHED)):
@@ -118,9 +118,9 @@ class LinkInvariants:
         return ""
 
     def _members(self, exchange: MessageExchange, peer: PeerNode) -> str:
-        dead, known = self._dead[peer.node], peer.known
-        for realm, name in exchange.mirror.of(known.bit) if dead and peer.away else ():
-            found = exchange.mirror.others(realm, name, ~known.bit).get(known.bit)
+        dead, known = self._dead[peer.node], peer.interest
+        for realm, name in exchange.mirror.channels_on(known.bit) if dead and peer.was_unusable else ():
+            found = exchange.mirror.cached_members(realm, name, ~known.bit).get(known.bit)
             if found is not None and any(dead.get(each.session, known.boot) < known.boot for each in found.members):
                 return f"it has begun another life, and members of the last are still in {name}"
         return ""
@@ -147,14 +147,14 @@ def at_rest(cluster: SlowCluster, channels: tuple[str, ...]) -> list[str]:
     for node, exchange in cluster.messages.items():
         watched = [name for name in channels if exchange.interest.bits.get((CHANNEL, REALM, name), 0) & WATCHED]
         for peer in exchange.peers.all:
-            other, bit = peer.node, peer.known.bit
-            if not exchange.peers.usable & bit or peer.away:
+            other, bit = peer.node, peer.interest.bit
+            if not exchange.peers.usable & bit or peer.was_unusable:
                 wrong.append(f"node {node} does not use {other}")
-            if peer.known.bits != cluster.messages[other].interest.bits:
+            if peer.interest.bits != cluster.messages[other].interest.bits:
                 wrong.append(f"node {node} knows {other} wrongly")
             for name in watched:
                 there = {key for key, each in cluster.cores[other].hub.sessions.items() if name in each.subscriptions}
-                found = exchange.mirror.others(REALM, name, 0).get(bit)
+                found = exchange.mirror.cached_members(REALM, name, 0).get(bit)
                 known = {each.session for each in (() if found is None else found.members)}
                 if known != there:
                     wrong.append(f"node {node} knows {sorted(known)} in {name} on {other}, {sorted(there)} are there")

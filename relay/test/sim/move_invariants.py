@@ -98,7 +98,7 @@ class MoveInvariants:
                     if arriving.name in self._names:
                         self._violated(f"two moves are called {arriving.name!r}")
                     self._names.add(arriving.name)
-            if exchange.here.source.node:
+            if exchange.local_node.source.node:
                 self._violated(f"node {node} takes what its own clients say for another node's")
         departing = [each.leaving for each in self._open.values() if each.departs and each.leaving is not None]
         for move in list(self._open.values()):
@@ -119,7 +119,7 @@ class MoveInvariants:
 
     def serves(self, node: int) -> None:
         """Check that a restarted ``node`` knows all its peers by the time it accepts clients."""
-        met = [each.node for each in self._cluster.messages[node].peers.all if not each.away]
+        met = [each.node for each in self._cluster.messages[node].peers.all if not each.was_unusable]
         if len(met) < len(self._cluster.cores) - 1:
             self._violated(f"node {node} serves clients, and has met only {met}")
 
@@ -168,13 +168,13 @@ class MoveInvariants:
         marked = {
             each.node
             for node, bits in ((move.node, move.arriving._marked), (move.old, leaving._marked))
-            for each in messages[node].peers.of(bits)
+            for each in messages[node].peers.in_mask(bits)
         }
         for node in sorted(marked - move.marks - {move.old, move.node}):
             if (node, move.arriving.name) not in self._asked:
                 return f"the mark of {node} counts, which was not asked"
             new = messages[node].peers.by_node.get(move.node)
-            if new is None or not messages[node].directory.users(session.realm.name, session.user) & new.known.bit:
+            if new is None or not messages[node].directory.users(session.realm.name, session.user) & new.interest.bit:
                 return f"the mark of {node} counts, which does not know the session's new place"
         move.marks = marked
         return ""

@@ -167,7 +167,7 @@ class Node:
             snapshots.open()
             stores = RaftStores(log, snapshots, GroupWrite, Background(self.later))
             self._write(log, mark_log(stores, self.number, self.identity.number, used=self.identity.used))
-            self.identity.use()
+            self.identity.mark_used()
             for number in world.group_numbers:
                 self._write(log, prepare(stores, number, self.founders))
             groups = self._groups(stores)
@@ -296,7 +296,7 @@ class Node:
         """Return whether this node rejects a handshake from ``other``."""
         if self.identity.refusal(other.number, other.identity.incarnation):
             return True
-        self.identity.meet(other.number, other.identity.incarnation)
+        self.identity.record_peer(other.number, other.identity.incarnation)
         return False
 
     def group(self, number: int) -> RaftGroup:

@@ -124,7 +124,7 @@ class Operator:
             replica.raw.propose_conf_change(ConfChangeV2(changes=changes))
         except ProposalDropped:
             return
-        replica.host.mark(replica)
+        replica.host.schedule(replica)
 
     def _finish(self) -> None:
         assert self.old is not None

@@ -59,7 +59,7 @@ PLANTS: Final = (
         "            except Full:\n"
         "                return False\n",
         "            except Full:\n"
-        "                self._answer(answers)\n"
+        "                self._release_responses(answers)\n"
         "                return False\n",
     ),
     (
@@ -97,14 +97,15 @@ PLANTS: Final = (
     (
         "skipped-is-not-done",
         "multiraft.requests",
-        '            self.fail(block.dones[:count], Unavailable("replaced by a snapshot", outcome="unknown"))\n',
-        '            self.fail(block.dones[:count], Unavailable("replaced by a snapshot"))\n',
+        "            self.fail(block.callbacks[:count], Unavailable(\"replaced by a snapshot\", "
+        "outcome=\"unknown\"))\n",
+        "            self.fail(block.callbacks[:count], Unavailable(\"replaced by a snapshot\"))\n",
     ),
     (
         "lost-link-is-not-done",
         "multiraft.requests",
         '            self.fail(dones, Unavailable("the connection to the leader was lost", outcome="unknown"))\n',
-        '            self.fail(dones, Unavailable("the connection to the leader was lost"))\n',
+        "            self.fail(dones, Unavailable(\"the connection to the leader was link_lost\"))\n",
     ),
     (
         "late-answer-is-not-done",
@@ -139,16 +140,16 @@ PLANTS: Final = (
     (
         "late-read-answer",
         "multiraft.requests",
-        "        if context == self._context() and self._asked:\n",
-        "        if self._asked:\n",
+        "        if context == self._context() and self._in_flight:\n",
+        "        if self._in_flight:\n",
     ),
     (
         "read-joins-the-one-under-way",
         "multiraft.requests",
-        "            if tick - self._asked_tick < again_ticks:\n"
+        "            if tick - self._requested_tick < again_ticks:\n"
         "                return None\n",
-        "            if tick - self._asked_tick < again_ticks:\n"
-        "                self._asked, self._waiting = self._asked + self._waiting, []\n"
+        "            if tick - self._requested_tick < again_ticks:\n"
+        "                self._in_flight, self._waiting = self._in_flight + self._waiting, []\n"
         "                return None\n",
     ),
     (
@@ -176,14 +177,14 @@ PLANTS: Final = (
         "            return\n"
         "        context",
         "        if raft.lead == NONE:\n"
-        "            self.reads.answered(self.reads._context(), 0, 0)\n"
+        "            self.reads.leader_responded(self.reads._context(), 0, 0)\n"
         "            return\n"
         "        context",
     ),
     (
         "reads-forgotten-with-leader",
         "multiraft.requests",
-        "            self._waiting = self._asked + self._waiting\n"
+        "            self._waiting = self._in_flight + self._waiting\n"
         "            self._waiting_tick = self._since\n",
         "            self._waiting_tick = self._since\n",
     ),
@@ -197,9 +198,9 @@ PLANTS: Final = (
         "placed-in-another-term",
         "multiraft.replica",
         "        term = self.raw.raft.term\n"
-        "        self.host.out.send_placed",
+        "        self.host.outbound.send_propose_response",
         "        term = self.raw.raft.log.term_or_zero(self.raw.raft.log.committed)\n"
-        "        self.host.out.send_placed",
+        "        self.host.outbound.send_propose_response",
     ),
     (
         "results-without-empty-entries",
@@ -248,8 +249,8 @@ PLANTS: Final = (
     (
         "groups-mixed-up",
         "multiraft.outbound",
-        "            self._backs.append(HeartbeatResponse(group, message.term, message.context))\n",
-        "            self._backs.append(HeartbeatResponse(1, message.term, message.context))\n",
+        "            self._heartbeat_responses.append(HeartbeatResponse(group, message.term, message.context))\n",
+        "            self._heartbeat_responses.append(HeartbeatResponse(1, message.term, message.context))\n",
     ),
     (
         "removed-node-ends",
@@ -267,32 +268,31 @@ PLANTS: Final = (
         "answers-to-all-under-way",
         "multiraft.log_queue",
         "        self.written += 1\n"
-        "        self._answer(answers)\n",
+        "        self._release_responses(answers)\n",
         "        self.written += 1\n"
         "        for each in (answers, *self._in_flight):\n"
-        "            self._answer(each)\n",
+        "            self._release_responses(each)\n",
     ),
     (
         "answers-without-entries-at-once",
         "multiraft.log_queue",
         "                    self._in_flight.append(answers)\n",
         "                    self._in_flight.append(answers)\n"
-        "                    self._answer([each for each in answers if not each[1].entries])\n",
+        "                    self._release_responses([each for each in answers if not each[1].entries])\n",
     ),
     (
         "answers-with-snapshot-at-once",
         "multiraft.log_queue",
         "                    self._in_flight.append(answers)\n",
         "                    self._in_flight.append(answers)\n"
-        "                    self._answer([each for each in answers if each[1].snapshot is not "
-        "None])\n",
+        "                    self._release_responses([each for each in answers if each[1].snapshot is not None])\n",
     ),
     (
         "answers-to-votes-at-once",
         "multiraft.log_queue",
         "                    self._in_flight.append(answers)\n",
         "                    self._in_flight.append(answers)\n"
-        "                    self._answer([each for each in answers if each[1].vote and not "
+        "                    self._release_responses([each for each in answers if each[1].vote and not "
         "each[1].entries])\n",
     ),
     (
@@ -362,14 +362,14 @@ PLANTS: Final = (
         "NONE, False, 0, beat.context\n"
         "        )\n"
         "        self.raw.step(message)\n"
-        "        self.host.mark(self)\n"
+        "        self.host.schedule(self)\n"
         "        if beat",
         "NONE, False, 0, beat.context\n"
         "        )\n"
         "        self.raw.step(message)\n"
         "        if beat.commit:\n"
         "            self.raw.raft.log.commit_to(raft.log.last_index)\n"
-        "        self.host.mark(self)\n"
+        "        self.host.schedule(self)\n"
         "        if beat",
     ),
     (
@@ -405,14 +405,14 @@ PLANTS: Final = (
         "multiraft.requests",
         "        self._count += 1\n"
         "        return self._context()\n",
-        "        self._count += len(self._asked) == 1\n"
+        "        self._count += len(self._in_flight) == 1\n"
         "        return self._context()\n",
     ),
     (
         "read-answer-of-this-life",
         "multiraft.requests",
-        "        if context == self._context() and self._asked:\n",
-        "        if context[:8] == self._boot and self._asked:\n",
+        "        if context == self._context() and self._in_flight:\n",
+        "        if context[:8] == self._boot and self._in_flight:\n",
     ),
     (
         "replaced-leader-is-not-done",

@@ -8,31 +8,35 @@ LINKS: Final = (
     ("heard-of-any-link", "cluster.routing.peers", "if not peer.up or ack.link != peer.link:",
      "if not peer.up:"),
     ("new-link-not-away", "cluster.routing.peers",
-     "            if self.usable & peer.known.bit:\n                self._lose(peer)\n", ""),
+     "            if self.usable & peer.interest.bit:\n"
+     "                self._lose(peer)\n", ""),
     ("new-life-not-forgotten", "cluster.routing.peers",
-     "            if known.boot:\n                self._observer.forgotten(peer)\n", ""),
+     "            if known.boot:\n"
+     "                self._observer.peer_expired(peer)\n", ""),
     ("new-life-keeps-version", "cluster.routing.peers",
-     "known.boot, known.version, known.filling = about.boot, 0, False",
-     "known.boot, known.filling = about.boot, False"),
+     "known.boot, known.version, known.syncing = about.boot, 0, False",
+     "known.boot, known.syncing = about.boot, False"),
     ("link-up-says-no-heard", "cluster.routing.peers",
-     "        if peer.about is not None:\n"
-     "            self.info_received(peer, peer.about)\n"
+     "        if peer.info is not None:\n"
+     "            self.info_received(peer, peer.info)\n"
      "\n"
      "    def unlinked", "\n    def unlinked"),
     ("given-up-not-asked-again", "cluster.routing.peers",
-     "if not peer.known.boot and peer.about is not None:", "if False:"),
-    ("changes-of-given-up-taken", "cluster.routing.peers", "if not (reset or known.version or known.filling):",
+     "if not peer.interest.boot and peer.info is not None:", "if False:"),
+    ("changes-of-given-up-taken", "cluster.routing.peers", "if not (reset or known.version or known.syncing):",
      "if False:"),
     ("silent-not-found-again", "cluster.routing.peers",
-     "if peer.lost_at is not None and peer.telling is not None:", "if False:"),
+     "if peer.lost_at is not None and peer.interest_cursor is not None:", "if False:"),
     ("found-again-stays-lost", "cluster.routing.peers",
      'stayed up."""\n        peer.lost_at = None\n', 'stayed up."""\n'),
     ("begun-stays-lost", "cluster.routing.peers",
-     "            peer.lost_at = None\n            self._use(peer)", "            self._use(peer)"),
-    ("back-before-it-has-told", "cluster.routing.peers", "if peer.away and peer.fresh and self.usable",
-     "if peer.away and self.usable"),
-    ("lost-not-away", "cluster.routing.peers", "            peer.away = True\n            self._observer.gone",
-     "            self._observer.gone"),
+     "            peer.lost_at = None\n"
+     "            self._mark_usable(peer)", "            self._mark_usable(peer)"),
+    ("back-before-it-has-told", "cluster.routing.peers", "if peer.was_unusable and peer.fresh and self.usable",
+     "if peer.was_unusable and self.usable"),
+    ("lost-not-away", "cluster.routing.peers", "            peer.was_unusable = True\n"
+                                               "            self._observer.peer_lost",
+     "            self._observer.peer_lost"),
     ("stale-not-swept", "cluster.routing.peers",
      "            if known.stale:\n                self.sweep_later()\n", ""),
     ("heard-is-all", "cluster.routing.peers", "            peer.acked_version = ack.version\n",
@@ -45,11 +49,11 @@ LINKS: Final = (
     ("loss-ends-all-served", "cluster.routing.remote_calls", "if link.node == bit]:", "if link.node]:"),
     ("answered-is-remembered", "cluster.routing.remote_calls",
      "if number in link.incoming:  # Otherwise", "if True:  # Otherwise"),
-    ("met-when-known", "cluster.routing.startup_sync", "if node not in known or known[node].away]",
+    ("met-when-known", "cluster.routing.startup_sync", "if node not in known or known[node].was_unusable]",
      "if node not in known]"),
-    ("met-when-linked", "cluster.routing.startup_sync", "or known[node].away]", "or not known[node].up]"),
-    ("met-one-of-all", "cluster.routing.startup_sync", "if not missing and not self._asked:",
-     "if len(missing) < 2 and not self._asked:"),
+    ("met-when-linked", "cluster.routing.startup_sync", "or known[node].was_unusable]", "or not known[node].up]"),
+    ("met-one-of-all", "cluster.routing.startup_sync", "if not missing and not self._barrier_sent:",
+     "if len(missing) < 2 and not self._barrier_sent:"),
     ("source-outlives-frame", "cluster.routing.inbound", "        finally:\n            source.node = 0\n",
      "        finally:\n            pass\n"),
     ("claim-not-repeated", "cluster.routing.inbound", "elif target.what == internode.OLDER and (realm,",
@@ -57,7 +61,8 @@ LINKS: Final = (
     ("lost-is-not-unsure", "cluster.routing.queries", "        self.unsure += 1\n", ""),
     ("loss-ends-all-questions", "cluster.routing.queries",
      "        self.waiting &= ~node\n        self.unsure += 1\n        return not self.waiting",
-     "        self.unsure += 1\n        return True"),
+     "        self.unanswered += 1\n"
+     "        return True"),
 )  # fmt: skip
 
 DIRECTORY: Final = (
@@ -65,15 +70,15 @@ DIRECTORY: Final = (
      "if boot == interest.boot and version <= interest.version else 0", "if version <= interest.version else 0"),
     ("journal-skips-one", "cluster.routing.interest", "at = version - self.oldest\n",
      "at = version - self.oldest + (version % 16 == 0)\n"),
-    ("nothing-new-not-told", "cluster.routing.interest", "return self._begun and self._all is None",
-     "return self._all is None"),
+    ("nothing-new-not-told", "cluster.routing.interest", "return self._started and self._unsent_keys is None",
+     "return self._unsent_keys is None"),
     ("told-again-stays-stale", "cluster.routing.directory",
      "            if stale:\n                stale.put(key, 0)\n", ""),
     ("reset-keeps-all", "cluster.routing.directory",
      "            known.stale = known.bits.copy()\n            known.version = 0",
      "            known.version = 0"),
-    ("moved-session-stays", "cluster.routing.directory", "_mark(self.sessions, name, known.bit, bool(after & HERE))",
-     "_mark(self.sessions, name, known.bit, True)"),
+    ("moved-session-stays", "cluster.routing.directory", "_set_bit(self.sessions, name, known.bit, bool(after & HERE))",
+     "_set_bit(self.sessions, name, known.bit, True)"),
     ("one-node-has-a-user", "cluster.routing.directory", "table.put(name, bit if wanted else 0, bit)",
      "table.put(name, bit if wanted else 0, bit if wanted else -1)"),
     ("group-stays", "cluster.routing.directory", "self._group(place, name, bit, bool(after & HERE))",
@@ -94,16 +99,19 @@ DIRECTORY: Final = (
      "(waiting[0].version <= version or waiting[0].function is None)",
      "(waiting[0].version <= version + 2 or waiting[0].function is None)"),
     ("lost-though-moved", "cluster.routing.remote_presence",
-     "                if not self._moved(node, realm, name, key):\n"
-     "                    self._say(kinds.LEFT, realm, name, member)",
-     "                if True:\n                    self._say(kinds.LEFT, realm, name, member)"),
-    ("list-as-it-was", "cluster.routing.remote_presence", "return found if seen is None else seen.found",
+     "                if not self._has_migrated(node, realm, name, key):\n"
+     "                    self._emit(kinds.LEFT, realm, name, member)",
+     "                if True:\n"
+     "                    self._emit(kinds.LEFT, realm, name, member)"),
+    ("list-as-it-was", "cluster.routing.remote_presence", "return found if seen is None else seen.member_list",
      "return found"),
     ("who-came-meanwhile-not-told", "cluster.routing.remote_presence", "for key in after.keys() - before.keys():",
      "for key in ():"),
-    ("compared-and-not-kept", "cluster.routing.remote_presence", "        self.listed(node, realm, name, found)\n", ""),
+    ("compared-and-not-kept", "cluster.routing.remote_presence", "        self.replace_members(node, realm, name, "
+                                                                 "found)\n", ""),
     ("unknown-mover-leaves", "cluster.routing.remote_presence", "return (known or not moved) and not", "return not"),
-    ("devices-not-compared", "cluster.routing.exchange", "        self._resolve_devices(peer, self.here.devices())\n",
+    ("devices-not-compared", "cluster.routing.exchange", "        self._resolve_devices(peer, "
+                                                         "self.local_node.devices())\n",
      ""),
     ("claims-not-repeated", "cluster.routing.exchange", "for realm, user, device in self.delivery.claims:",
      "for realm, user, device in ():"),
@@ -113,5 +121,5 @@ DIRECTORY: Final = (
      "            nodes = self._directory.sessions.get(target.name) & self._peers.usable\n",
      "            nodes = self.find(realm, target)\n"),
     ("silent-members-not-listed", "cluster.routing.outbound",
-     "known = mirror.others(realm, name, sum(found.answers)) if question.watch else {}", "known = {}"),
+     "known = mirror.cached_members(realm, name, sum(found.answers)) if question.watch else {}", "known = {}"),
 )  # fmt: skip

@@ -23,17 +23,15 @@ PLANTS: Final = (
         # A burst of proposals does not fit into one message.
         "rest-of-a-burst-has-the-first-outcomes",
         "multiraft.requests",
-        "                self.queued, self.queued_dones = queued[at:], dones[at:]\n",
-        "                self.queued, self.queued_dones = queued[at:], dones[:-at]\n",
+        "                self.queued, self.queued_callbacks = queued[at:], dones[at:]\n",
+        "                self.queued, self.queued_callbacks = queued[at:], dones[:-at]\n",
     ),
     (
         "block-of-two-terms-has-the-first-results",
         "multiraft.requests",
-        "            for done, entry, result in zip(block.dones, entries[at : at + count], "
-        "results[at:], "
-        "strict=False):\n",
-        "            for done, entry, result in zip(block.dones, entries[at : at + count], "
-        "results, "
+        "            for done, entry, result in zip(block.callbacks, entries[at : at + count], "
+        "results[at:], strict=False):\n",
+        "            for done, entry, result in zip(block.callbacks, entries[at : at + count], results, "
         "strict=False):\n",
     ),
     (
@@ -63,9 +61,9 @@ PLANTS: Final = (
     (
         "read-index-is-what-is-shown",
         "multiraft.replica",
-        "                self.reads.answered(state.request_ctx, state.index, self.host.ticks)\n",
+        "                self.reads.index_received(state.request_ctx, state.index, self.host.ticks)\n",
         "                shown = min(state.index, self.applier.index)\n"
-        "                self.reads.answered(state.request_ctx, shown, self.host.ticks)\n",
+        "                self.reads.index_received(state.request_ctx, shown, self.host.ticks)\n",
     ),
     (
         "reads-of-a-busy-leader-at-once",
@@ -73,7 +71,7 @@ PLANTS: Final = (
         "        if context is not None:\n"
         "            self.raw.read_index(context)\n",
         "        if context is not None and raft.role == LEADER and self.proposals.count:\n"
-        "            self.reads.answered(context, raft.log.committed, self.host.ticks)\n"
+        "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
         "            self.raw.read_index(context)\n",
     ),
@@ -83,7 +81,7 @@ PLANTS: Final = (
         "        if context is not None:\n"
         "            self.raw.read_index(context)\n",
         "        if context is not None and all(pr.recent_active for _, pr in raft.peers):\n"
-        "            self.reads.answered(context, raft.log.committed, self.host.ticks)\n"
+        "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
         "            self.raw.read_index(context)\n",
     ),
@@ -91,10 +89,9 @@ PLANTS: Final = (
         "reads-after-a-change-of-leader-at-once",
         "multiraft.replica",
         "        if raft.lead != before:\n"
-        "            self.reads.again()\n",
+        "            self.reads.requeue()\n",
         "        if raft.lead != before:\n"
-        "            self.reads.answered(self.reads._context(), raft.log.committed, "
-        "self.host.ticks)\n",
+        "            self.reads.leader_responded(self.reads._context(), raft.log.committed, self.host.ticks)\n",
     ),
     (
         "vote-for-oneself-without-sync",
@@ -127,7 +124,7 @@ PLANTS: Final = (
         "                    self._log.submit(submission.writes, partial(self._done, answers))\n",
         "                if submission.must_sync:\n"
         "                    if len(self._in_flight) > 1 and not submission.with_entries:\n"
-        "                        self._answer(answers[:])\n"
+        "                        self._release_responses(answers[:])\n"
         "                    self._log.submit(submission.writes, partial(self._done, answers))\n",
     ),
     (
@@ -159,9 +156,8 @@ PLANTS: Final = (
         "multiraft.replica",
         "        if context is not None:\n"
         "            self.raw.read_index(context)\n",
-        "        if context is not None and raft.role == LEADER and raft.log.last_index > "
-        "raft.log.committed:\n"
-        "            self.reads.answered(context, raft.log.committed, self.host.ticks)\n"
+        "        if context is not None and raft.role == LEADER and raft.log.last_index > raft.log.committed:\n"
+        "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
         "            self.raw.read_index(context)\n",
     ),
@@ -179,9 +175,8 @@ PLANTS: Final = (
         '            self.fail(dones, Unavailable("the connection to the leader was lost", '
         'outcome="unknown"))\n',
         "            dones = self._forwarded.pop(number)[1]\n"
-        '            known = "not_done" if self._forwarded else "unknown"\n'
-        '            self.fail(dones, Unavailable("the connection to the leader was lost", '
-        "outcome=known))\n",
+        "            known = \"not_done\" if self._forwarded else \"unknown\"\n"
+        "            self.fail(dones, Unavailable(\"the connection to the leader was link_lost\", outcome=known))\n",
     ),
     (
         "expired-proposals-are-not-done-without-a-leader",
@@ -231,10 +226,10 @@ PLANTS: Final = (
     (
         "expired-proposals-stay-in-the-queue",
         "multiraft.requests",
-        "            dones, self.queued, self.queued_dones = self.queued_dones, [], []\n"
-        '            self.fail(dones, DeadlineExceeded("no leader',
-        "            dones, self._queued_tick = self.queued_dones[:], before\n"
-        '            self.fail(dones, DeadlineExceeded("no leader',
+        "            dones, self.queued, self.queued_callbacks = self.queued_callbacks, [], []\n"
+        "            self.fail(dones, DeadlineExceeded(\"no leader",
+        "            dones, self._queued_tick = self.queued_callbacks[:], before\n"
+        "            self.fail(dones, DeadlineExceeded(\"no leader",
     ),
     (
         "results-of-a-run-between-changes-are-lost",
@@ -271,11 +266,11 @@ PLANTS: Final = (
     (
         "blocks-of-a-former-term-are-not-done",
         "multiraft.requests",
-        "        blocks = self._placed\n"
+        "        blocks = self._appended\n"
         "        if not blocks or blocks[-1].first",
-        "        blocks = self._placed\n"
+        "        blocks = self._appended\n"
         "        while blocks and blocks[0].term < term:\n"
-        "            self.fail(blocks.popleft().dones, Unavailable(OVERWRITTEN))\n"
+        "            self.fail(blocks.popleft().callbacks, Unavailable(OVERWRITTEN))\n"
         "        if not blocks or blocks[-1].first",
     ),
     (
@@ -288,16 +283,17 @@ PLANTS: Final = (
     (
         "reads-wait-for-the-oldest-index",
         "multiraft.requests",
-        "            self._ready.append((index, self._asked, tick))\n",
+        "            self._ready.append((index, self._in_flight, tick))\n",
         "            oldest = self._ready[0][0] if self._ready else index\n"
-        "            self._ready.append((min(index, oldest), self._asked, tick))\n",
+        "            self._ready.append((min(index, oldest), self._in_flight, tick))\n",
     ),
     (
         "not-committed-is-not-done-while-others-wait",
         "multiraft.requests",
-        '            self.fail(self._placed.popleft().dones, DeadlineExceeded("no majority confirmed it in time"))\n',
-        '            known = "not_done" if self.queued else "unknown"\n'
-        '            self.fail(self._placed.popleft().dones, DeadlineExceeded("in time", outcome=known))\n',
+        "            self.fail(self._appended.popleft().callbacks, DeadlineExceeded(\"no majority "
+        "confirmed it in time\"))\n",
+        "            known = \"not_done\" if self.queued else \"unknown\"\n"
+        "            self.fail(self._appended.popleft().callbacks, DeadlineExceeded(\"in time\", outcome=known))\n",
     ),
     (
         "quiet-leader-tells-those-that-are-silent",
@@ -309,25 +305,25 @@ PLANTS: Final = (
         "lost-forwards-are-not-done-in-a-burst",
         "multiraft.requests",
         '            self.fail(dones, Unavailable("the connection to the leader was lost", outcome="unknown"))\n',
-        '            known = "unknown" if len(dones) < 3 else "not_done"\n'
-        '            self.fail(dones, Unavailable("the connection to the leader was lost", outcome=known))\n',
+        "            known = \"unknown\" if len(dones) < 3 else \"not_done\"\n"
+        "            self.fail(dones, Unavailable(\"the connection to the leader was link_lost\", outcome=known))\n",
     ),
     (
         # A later reply from the same leader arrives first.
         "blocks-behind-a-new-one-are-not-done",
         "multiraft.requests",
-        "        self._placed = deque(sorted((*blocks, block), key=lambda each: each.first))\n",
+        "        self._appended = deque(sorted((*blocks, block), key=lambda each: each.first))\n",
         "        while blocks and blocks[-1].first > first:\n"
-        "            self.fail(blocks.pop().dones, Unavailable(OVERWRITTEN))\n"
+        "            self.fail(blocks.pop().callbacks, Unavailable(OVERWRITTEN))\n"
         "        blocks.append(block)\n",
     ),
     (
         "blocks-behind-a-snapshot-are-not-done",
         "multiraft.requests",
-        "        while self._placed and self._placed[0].first <= index:\n",
-        "        while self._placed and self._placed[-1].first > index:\n"
-        "            self.fail(self._placed.pop().dones, Unavailable(OVERWRITTEN))\n"
-        "        while self._placed and self._placed[0].first <= index:\n",
+        "        while self._appended and self._appended[0].first <= index:\n",
+        "        while self._appended and self._appended[-1].first > index:\n"
+        "            self.fail(self._appended.pop().callbacks, Unavailable(OVERWRITTEN))\n"
+        "        while self._appended and self._appended[0].first <= index:\n",
     ),
     (
         "reads-of-a-busy-follower-at-once",
@@ -335,7 +331,7 @@ PLANTS: Final = (
         "        if context is not None:\n"
         "            self.raw.read_index(context)\n",
         "        if context is not None and raft.role == FOLLOWER and self.proposals.count:\n"
-        "            self.reads.answered(context, raft.log.committed, self.host.ticks)\n"
+        "            self.reads.leader_responded(context, raft.log.committed, self.host.ticks)\n"
         "        elif context is not None:\n"
         "            self.raw.read_index(context)\n",
     ),

@@ -9,10 +9,9 @@ GROUPS: Final = (
         # The incarnations of members that joined later are not remembered.
         "incarnations-of-founders-are-remembered",
         "identity",
-        "        known = self.known.get(node)\n"
+        "        known = self.peer_incarnations.get(node)\n"
         "        if known is not None and",
-        "        known = self.known.get(node) if node in self.founders or not self.founders else "
-        "None\n"
+        "        known = self.peer_incarnations.get(node) if node in self.founders or not self.founders else None\n"
         "        if known is not None and",
     ),
     (

@@ -21,8 +21,8 @@ GROUPS: Final = (
         # A frame is duplicated, and the copy arrives after a new election.
         "forwards-are-new-to-a-new-leader",
         "multiraft.replica",
-        "            self.reads.again()\n",
-        "            self.reads.again()\n"
+        "            self.reads.requeue()\n",
+        "            self.reads.requeue()\n"
         "            if raft.lead == self.host.node:\n"
         "                self._forwarders = ForwardedProposalFilter()\n",
     ),
@@ -33,7 +33,7 @@ GROUPS: Final = (
         "        if not self._forwarders.is_new(node, frame.boot, frame.number, len(frame.data)):\n",
         "        if not self._forwarders.is_new(node, frame.boot, frame.number, len(frame.data)):\n"
         "            refused = ProposeResponse(self.number, frame.boot, frame.number, len(frame.data), 0, 0)\n"
-        "            self.host.out.send_placed(node, refused)\n",
+        "            self.host.outbound.send_propose_response(node, refused)\n",
     ),
     (
         # The leader's reply is from an earlier term.
@@ -46,9 +46,10 @@ GROUPS: Final = (
     (
         "place-is-one-of-the-present-term",
         "multiraft.inbound",
-        "            replica.proposals.answered(placed.number, index, placed.term, applied, self._host.ticks)\n",
+        "            replica.proposals.leader_responded(placed.number, index, placed.term, applied, "
+        "self._host.ticks)\n",
         "            term = replica.raw.raft.term\n"
-        "            replica.proposals.answered(placed.number, index, term, applied, self._host.ticks)\n",
+        "            replica.proposals.leader_responded(placed.number, index, term, applied, self._host.ticks)\n",
     ),
     (
         # The leader has reached its limit of uncommitted entries.
@@ -62,8 +63,8 @@ GROUPS: Final = (
         # Two replies from a leader arrive in a different order from its log entries.
         "proposals-wait-for-the-place-after-the-last",
         "multiraft.requests",
-        "        self._placed = deque(sorted((*blocks, block), key=lambda each: each.first))\n",
-        "        block.first = blocks[-1].first + len(blocks[-1].dones)\n"
+        "        self._appended = deque(sorted((*blocks, block), key=lambda each: each.first))\n",
+        "        block.first = blocks[-1].first + len(blocks[-1].callbacks)\n"
         "        blocks.append(block)\n",
     ),
     (
@@ -76,10 +77,10 @@ GROUPS: Final = (
     (
         "reads-under-way-take-what-came-since",
         "multiraft.requests",
-        "            self._ready.append((index, self._asked, tick))\n"
-        "            self._asked = []\n",
-        "            self._ready.append((index, self._asked + self._waiting, tick))\n"
-        "            self._asked, self._waiting = [], []\n",
+        "            self._ready.append((index, self._in_flight, tick))\n"
+        "            self._in_flight = []\n",
+        "            self._ready.append((index, self._in_flight + self._waiting, tick))\n"
+        "            self._in_flight, self._waiting = [], []\n",
     ),
     (
         # A follower is partitioned from the others but has not noticed yet.

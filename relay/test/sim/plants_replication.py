@@ -162,9 +162,9 @@ PLANTS: Final = (
         "snapshot-over-newer-log",
         "membership",
         "    if log.matches(term, index):\n"
-        "        say(\n",
+        "        emit(\n",
         "    if False:\n"
-        "        say(\n",
+        "        emit(\n",
     ),
     (
         "snapshot-over-committed",
@@ -178,8 +178,8 @@ PLANTS: Final = (
         "snapshot-without-members",
         "membership",
         "    restore_configuration(r, state)\n"
-        "    say(\n",
-        "    say(\n",
+        "    emit(\n",
+        "    emit(\n",
     ),
     (
         "snapshot-keeps-commit",

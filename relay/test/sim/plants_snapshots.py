@@ -26,10 +26,9 @@ PLANTS: Final = (
     (
         "snapshot-content-later",
         "multiraft.snapshots.builder",
-        "        chunks = _cut(replica.machine.snapshot(), "
-        "self._host.options.snapshot_chunk_bytes)\n",
+        "        chunks = _split(replica.machine.snapshot(), self._host.options.snapshot_chunk_bytes)\n",
         "        later = (each for _ in (0,) for each in replica.machine.snapshot())\n"
-        "        chunks = _cut(later, self._host.options.snapshot_chunk_bytes)\n",
+        "        chunks = _split(later, self._host.options.snapshot_chunk_bytes)\n",
     ),
     (
         "snapshot-with-newest-members",

@@ -22,5 +22,5 @@ class MessageSimulation(SynchronousTestCase):
 
     def test_a_bug_is_found(self):
         """Nodes that do not compare what they have, when one was away, are noticed soon."""
-        with mock.patch.object(PeerNodes, "_report_if_back", lambda *_: None):
+        with mock.patch.object(PeerNodes, "_report_if_ready", lambda *_: None):
             self.assertTrue(any(World(seed).run() for seed in SEEDS))

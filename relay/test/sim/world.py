@@ -98,8 +98,8 @@ class World:
         for node in self.nodes.values():
             for other in self.nodes.values():
                 if other is not node:
-                    node.identity.meet(other.number, other.identity.incarnation)
-            node.identity.found(founders)
+                    node.identity.record_peer(other.number, other.identity.incarnation)
+            node.identity.record_founders(founders)
         self.clients = Clients(self, Random(f"{recipe.seed} clients"), recipe.rate)
 
     def _make(self, number: int, founders: tuple[int, ...]) -> Node:

@@ -16,7 +16,7 @@ import sys
 import time
 from typing import Any
 
-from relay.cli.raft_run import ask
+from relay.cli.raft_run import call_raft
 from relay.client.aio import Client, connect
 from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster
 from relay.test.support.servers.node_process import report
@@ -36,14 +36,14 @@ async def measure(processes: ClusterProcesses, rounds: int) -> dict[str, Any]:
 
 
 async def _rounds(clients: list[Client], rounds: int) -> dict[str, Any]:
-    leases = [(await ask(client, "lease_grant", ttl_s=600))["lease"] for client in clients[:2]]
+    leases = [(await call_raft(client, "lease_grant", ttl_s=600))["lease"] for client in clients[:2]]
 
     async def campaign(who: int) -> dict[str, Any]:
-        return await ask(clients[who], "campaign", election="job", candidate=f"c{who}", lease=leases[who])
+        return await call_raft(clients[who], "campaign", election="job", candidate=f"c{who}", lease=leases[who])
 
     await campaign(0)
     took_ms: list[float] = []
-    tokens = [(await ask(clients[2], "election", election="job"))["token"]]
+    tokens = [(await call_raft(clients[2], "election", election="job"))["token"]]
     async with clients[2].pull_stream("$raft.watch", {"prefix": "$election/job/duty"}, timeout_s=600) as answers:
         events = aiter(answers)
         await anext(events)
@@ -52,7 +52,7 @@ async def _rounds(clients: list[Client], rounds: int) -> dict[str, Any]:
             await campaign(other)
             began_s = time.perf_counter()
             resigning = asyncio.ensure_future(
-                ask(clients[on_duty], "resign", election="job", candidate=f"c{on_duty}", lease=leases[on_duty])
+                call_raft(clients[on_duty], "resign", election="job", candidate=f"c{on_duty}", lease=leases[on_duty])
             )
             answer = (await anext(events)).value
             took_ms.append((time.perf_counter() - began_s) * 1000)

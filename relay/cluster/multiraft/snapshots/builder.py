@@ -41,7 +41,7 @@ class SnapshotHost(ReplicaHost, Protocol):
     sending: int
     receiving: int
 
-    def note(self, form: str, **values: object) -> None:
+    def warn(self, form: str, **values: object) -> None:
         """Log a warning."""
 
 
@@ -88,7 +88,7 @@ class ReplicaStorage:
 class SnapshotBuilder:
     """Takes the snapshots of one group. ``available`` describes the newest complete snapshot on disk."""
 
-    __slots__ = ("_file_machine", "_grown", "_host", "_replica", "_stores", "_taking", "available")
+    __slots__ = ("_file_machine", "_grown", "_host", "_replica", "_stores", "_waiters", "available")
 
     def __init__(self, replica: Replica, host: SnapshotHost, available: Snapshot | None) -> None:
         self.available = available
@@ -96,9 +96,9 @@ class SnapshotBuilder:
         self._host = host
         self._stores = host.stores
         self._grown = 0  # log growth since the last snapshot
-        self._file_machine = replica.filed
+        self._file_machine = replica.file_machine
         # The callbacks waiting for the snapshot in progress, or None if there is none.
-        self._taking: list[Done] | None = None
+        self._waiters: list[Done] | None = None
 
     @property
     def newest_index(self) -> int:
@@ -112,7 +112,7 @@ class SnapshotBuilder:
         self.available = snapshot
         return True
 
-    def to_send(self) -> Snapshot:
+    def newest_for_sending(self) -> Snapshot:
         """Return the newest snapshot, to be sent to another member.
 
         The snapshot must list all current members. If a member has joined since it was taken, or if there is no
@@ -151,19 +151,19 @@ class SnapshotBuilder:
     def _is_needed(self) -> bool:
         """Return whether a connected member lacks entries that the next snapshot would discard."""
         replica = self._replica
-        peers = replica.raw.raft.peers if replica.leads() else ()
-        return any(pr.match < self.newest_index and self._host.out.linked_to(node) for node, pr in peers)
+        peers = replica.raw.raft.peers if replica.can_append() else ()
+        return any(pr.match < self.newest_index and self._host.outbound.linked_to(node) for node, pr in peers)
 
     def take(self, done: Done | None = None) -> None:
         """Take a snapshot, or wait for the one that is already in progress. ``done`` receives the snapshot's index."""
-        if self._taking is not None:
+        if self._waiters is not None:
             if done is not None:
-                self._taking.append(done)
+                self._waiters.append(done)
             return
         replica = self._replica
         raft = replica.raw.raft
         index = replica.applier.index
-        self._taking = [done] if done is not None else []
+        self._waiters = [done] if done is not None else []
         if index == self.newest_index:
             self._taken(index, None)
             return
@@ -185,7 +185,7 @@ class SnapshotBuilder:
     def _create(self, index: int, term: int, state: ConfState) -> None:
         """Start writing the state machine's current contents."""
         replica = self._replica
-        chunks = _cut(replica.machine.snapshot(), self._host.options.snapshot_chunk_bytes)
+        chunks = _split(replica.machine.snapshot(), self._host.options.snapshot_chunk_bytes)
         create = self._stores.snapshots.create
 
         def created(writer: Any, error: BaseException | None) -> None:
@@ -242,20 +242,20 @@ class SnapshotBuilder:
         self._stores.background(work, committed)
 
     def _taken(self, index: int, error: BaseException | None) -> None:
-        waiting, self._taking = self._taking or [], None
+        waiting, self._waiters = self._waiters or [], None
         outcome: RelayError | None = None
         if error is not None:
             self._host.counters.snapshots_untaken += 1
-            self._host.note(
+            self._host.warn(
                 "group {group}: taking a snapshot failed: {error}", group=self._replica.number, error=str(error)
             )
             outcome = error if isinstance(error, RelayError) else Unavailable(f"no snapshot: {error}")
         for done in waiting:
             self._host.outcomes.append((done, index if outcome is None else None, outcome))
-        self._host.mark(self._replica)
+        self._host.schedule(self._replica)
 
 
-def _cut(chunks: Iterator[bytes], size: int) -> Iterator[bytes]:
+def _split(chunks: Iterator[bytes], size: int) -> Iterator[bytes]:
     """Split ``chunks`` into pieces of at most ``size`` bytes, to keep frames small."""
     for chunk in chunks:
         if len(chunk) <= size:

@@ -13,18 +13,18 @@ from relay.cluster.raft.types import Snapshot
 class GroupSnapshots:
     """Holds the objects that take, send and receive one group's snapshots, and that rebuild a damaged replica."""
 
-    __slots__ = ("rebuilding", "receiving", "sending", "taking")
+    __slots__ = ("builder", "rebuilding", "receiving", "sending")
 
     def __init__(
         self, replica: Replica, host: SnapshotHost, storage: ReplicaStorage, available: Snapshot | None
     ) -> None:
-        self.taking = SnapshotBuilder(replica, host, available)
+        self.builder = SnapshotBuilder(replica, host, available)
         self.sending = SnapshotSender(replica, host)
-        self.receiving = SnapshotReceiver(replica, host, self.taking.offer)
+        self.receiving = SnapshotReceiver(replica, host, self.builder.offer)
         self.rebuilding = Rebuilder(replica, host, self.sending, self.receiving)
-        storage.snapshot_source = self.taking.to_send
+        storage.snapshot_source = self.builder.newest_for_sending
         replica.on_snapshot_needed = self.sending.send
-        replica.on_log_grown = self.taking.log_grown
+        replica.on_log_grown = self.builder.log_grown
 
     def unlinked(self, node: int) -> None:
         """Abort the transfers to and from ``node``, whose link was lost."""

@@ -41,26 +41,26 @@ class Rebuilder:
         Call this once per election timeout.
         """
         replica, host = self._replica, self._host
-        if replica.filed is None or not (replica.filed.needed_index or replica.forked):
+        if replica.file_machine is None or not (replica.file_machine.needed_index or replica.forked):
             self._attempts = 0
             return
         raft = replica.raw.raft
         voters = [node for node in sorted(raft.configuration.incoming) if node != host.node]
-        voters = [node for node in voters if host.out.linked_to(node)]
+        voters = [node for node in voters if host.outbound.linked_to(node)]
         if not voters or self._receiver.busy:
             return
         # The first choice may be damaged too, or busy. It gets several chances, because a large copy takes a while.
         node = voters[self._attempts // host.options.rebuild_attempts % len(voters)]
         self._attempts += 1
-        index = max(replica.filed.needed_index, replica.applier.index)
+        index = max(replica.file_machine.needed_index, replica.applier.index)
         if raft.role == LEADER:
             replica.wake()
             replica.raw.transfer_leadership(node)
-            host.mark(replica)
+            host.schedule(replica)
         elif host.level.allows(LEVEL_1):
             if replica.forked:
                 node, index = raft.lead, raft.log.last_index + 1
-            host.out.send_rebuild(node, RebuildRequest(replica.number, index, replica.forked))
+            host.outbound.send_rebuild(node, RebuildRequest(replica.number, index, replica.forked))
 
     def requested(self, node: int, request: RebuildRequest) -> None:
         """Send ``node`` a copy of the state, if this replica is healthy and has applied enough of the log.
@@ -69,7 +69,7 @@ class Rebuilder:
         """
         replica = self._replica
         raft, index = replica.raw.raft, replica.applier.index
-        if replica.filed is None or replica.filed.needed_index or node not in raft.progress:
+        if replica.file_machine is None or replica.file_machine.needed_index or node not in raft.progress:
             return
         if index >= request.index and not self._sender.is_sending_to(node):
             snapshot = Snapshot(b"", index, raft.log.term(index), raft.configuration.conf_state())

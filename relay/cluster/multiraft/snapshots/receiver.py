@@ -47,13 +47,13 @@ class _Receiving:
 class SnapshotReceiver:
     """Receives the snapshots of one group. ``stored`` is called with each snapshot once it is on disk."""
 
-    __slots__ = ("_host", "_receiving", "_replica", "_stored", "_stores")
+    __slots__ = ("_host", "_on_stored", "_receiving", "_replica", "_stores")
 
     def __init__(self, replica: Replica, host: SnapshotHost, stored: Callable[[Snapshot], object]) -> None:
         self._replica = replica
         self._host = host
         self._stores = host.stores
-        self._stored = stored
+        self._on_stored = stored
         self._receiving: _Receiving | None = None
 
     @property
@@ -94,15 +94,15 @@ class SnapshotReceiver:
         refused = SnapshotChunkResponse(self._replica.number, frame.index, frame.term, 0, False)
         # A copy that serves only to rebuild the state machine has ``reject`` set, and may come from a follower.
         unneeded = snapshot.index <= raft.log.committed or message.term < raft.term or message.reject
-        filed = self._replica.filed
+        filed = self._replica.file_machine
         rebuilding = filed is not None and 0 < filed.needed_index <= snapshot.index
         if unneeded and not rebuilding:
-            self._host.out.send_chunk_back(node, refused)
+            self._host.outbound.send_chunk_response(node, refused)
             if not message.reject:
                 self._replica.receive(message)  # the core responds with its own position
             return None
         if self._host.receiving >= self._host.options.snapshots_receiving_max:
-            self._host.out.send_chunk_back(node, refused)
+            self._host.outbound.send_chunk_response(node, refused)
             return None
         self._host.receiving += 1
         self._replica.wake()
@@ -111,7 +111,7 @@ class SnapshotReceiver:
 
     def _store(self, receiving: _Receiving, frame: SnapshotChunk) -> None:
         """Write a chunk in the background. The first chunk creates the file, and the last chunk commits it."""
-        stores, number, filed = self._stores, self._replica.number, self._replica.filed
+        stores, number, filed = self._stores, self._replica.number, self._replica.file_machine
         snapshot = receiving.message.snapshot
         assert snapshot is not None
 
@@ -141,13 +141,13 @@ class SnapshotReceiver:
             if receiving.ended:
                 return
             if error is not None:
-                self._host.note("group {group}: storing a snapshot failed: {error}", group=number, error=str(error))
+                self._host.warn("group {group}: storing a snapshot failed: {error}", group=number, error=str(error))
                 self._refuse(receiving)
                 return
             receiving.tick = self._host.ticks
             receiving.stored += 1
             back = SnapshotChunkResponse(number, snapshot.index, snapshot.term, frame.number, True)
-            self._host.out.send_chunk_back(receiving.node, back)
+            self._host.outbound.send_chunk_response(receiving.node, back)
             if frame.last:
                 receiving.writer = None
                 self._stop_receiving(receiving)
@@ -160,17 +160,17 @@ class SnapshotReceiver:
     def _install(self, receiving: _Receiving, snapshot: Snapshot, chunks: list[bytes]) -> None:
         replica = self._replica
         if receiving.for_raft:
-            self._stored(snapshot)
+            self._on_stored(snapshot)
             replica.receive_snapshot(receiving.message, chunks)
-        if replica.filed is not None:
-            replica.filed.restore(chunks)  # does nothing if the Raft core has just restored it
-            self._host.mark(replica)
+        if replica.file_machine is not None:
+            replica.file_machine.restore(chunks)  # does nothing if the Raft core has just restored it
+            self._host.schedule(replica)
 
     def _refuse(self, receiving: _Receiving) -> None:
         snapshot = receiving.message.snapshot
         assert snapshot is not None
         number = self._replica.number
-        self._host.out.send_chunk_back(
+        self._host.outbound.send_chunk_response(
             receiving.node, SnapshotChunkResponse(number, snapshot.index, snapshot.term, 0, False)
         )
         self._abort(receiving)
@@ -200,7 +200,11 @@ class SnapshotReceiver:
         """Abort the transfer if it has stalled."""
         before = self._host.ticks - self._host.options.snapshot_ticks
         receiving = self._receiving
-        if receiving is not None and self._replica.filed is not None and 0 < receiving.stored < receiving.expected:
+        if (
+            receiving is not None
+            and self._replica.file_machine is not None
+            and 0 < receiving.stored < receiving.expected
+        ):
             self._keep_alive(receiving)
         elif self._receiving is not None and self._receiving.tick < before:
             self._abort(self._receiving)
@@ -216,7 +220,7 @@ class SnapshotReceiver:
             receiving.tick = self._host.ticks
             number = self._replica.number
             back = SnapshotChunkResponse(number, snapshot.index, snapshot.term, receiving.stored - 1, True)
-            self._host.out.send_chunk_back(receiving.node, back)
+            self._host.outbound.send_chunk_response(receiving.node, back)
 
 
 def _chunks(snapshots: Snapshots, identity: Any) -> Iterator[bytes]:

@@ -87,7 +87,7 @@ class SnapshotSender:
                 sending.reader, sending.chunks, sending.reading = reader, iter(reader), False
                 self._pump(sending)
 
-        filed = self._replica.filed
+        filed = self._replica.file_machine
         if filed is None:
             stores.background(lambda: stores.snapshots.read(stores.find(number, snapshot.index, snapshot.term)), opened)
         else:
@@ -99,11 +99,11 @@ class SnapshotSender:
         Return True if the group's state machine does not use a file.
         """
         replica, host = self._replica, self._host
-        if replica.filed is None:
+        if replica.file_machine is None:
             return True
-        if replica.filed.needed_index or replica.applier.index < index:
+        if replica.file_machine.needed_index or replica.applier.index < index:
             return False
-        return not host.sending or replica.filed.size_bytes <= host.options.snapshot_log_bytes
+        return not host.sending or replica.file_machine.size_bytes <= host.options.snapshot_log_bytes
 
     def _pump(self, sending: _Sending) -> None:
         """Read and send the next chunk, unless too many chunks are unacknowledged."""
@@ -123,7 +123,7 @@ class SnapshotSender:
                 return
             if chunk is None:
                 sending.chunks = None
-            if self._replica.filed is not None:
+            if self._replica.file_machine is not None:
                 sending.tick = self._host.ticks
             self._send_chunk(sending, chunk)
 
@@ -136,7 +136,7 @@ class SnapshotSender:
         frame = SnapshotChunk(
             self._replica.number, snapshot.index, snapshot.term, sending.sent, chunk is None, first, chunk or b""
         )
-        if not self._host.out.send_chunk(sending.node, frame):
+        if not self._host.outbound.send_chunk(sending.node, frame):
             self._failed(sending, "the link is gone, or its queue is full")
             return
         sending.sent += 1
@@ -165,7 +165,7 @@ class SnapshotSender:
 
     def _failed(self, sending: _Sending, why: str) -> None:
         self._host.counters.snapshots_unsent += 1
-        self._host.note(
+        self._host.warn(
             "group {group}: sending a snapshot to node {node} failed: {why}",
             group=self._replica.number, node=sending.node, why=why,
         )  # fmt: skip
@@ -183,7 +183,7 @@ class SnapshotSender:
 
     def _report(self, node: int, *, failed: bool) -> None:
         self._replica.raw.report_snapshot(node, failed=failed)
-        self._host.mark(self._replica)
+        self._host.schedule(self._replica)
 
     def unlinked(self, node: int) -> None:
         """Abort the transfer to ``node``, whose link was lost."""
@@ -195,7 +195,7 @@ class SnapshotSender:
         """Abort stalled transfers."""
         before = self._host.ticks - self._host.options.snapshot_ticks
         for sending in list(self._sending.values()):
-            if sending.reading and self._replica.filed is not None:
+            if sending.reading and self._replica.file_machine is not None:
                 self._keep_alive(sending)
             elif sending.tick < before:
                 self._failed(sending, "no progress")

@@ -9,7 +9,7 @@ A *way* is a virtual link from one node to another, along a fixed path. Each new
                 on that link.
     65  ECHO    The response to PROBE: the probe's timestamp, as MessagePack.
     66  PATHS   MessagePack ``[PathAdvertisement…]``: the nodes that the sender reaches in one or two hops.
-    67  PASSED  ``boot u64 · way u32 · number u64 · count u8 · nodes, u64 each``, then the forwarded frame. The nodes
+    67  FORWARDED  ``boot u64 · way u32 · number u64 · count u8 · nodes, u64 each``, then the forwarded frame. The nodes
                 are the whole path, from origin to destination. A record with the flag ``BROKEN`` (1) carries no
                 frame. A way's receiver sends such a record back along the reversed path to report missing frames.
 """
@@ -29,7 +29,7 @@ from relay.errors import RemoteProtocolError
 PROBE: Final = 64
 ECHO: Final = 65
 PATHS: Final = 66
-PASSED: Final = 67
+FORWARDED: Final = 67
 BROKEN: Final = 1
 OP_AT: Final = 5
 CONTENT_AT: Final = 7
@@ -42,8 +42,8 @@ HUB: Final = 1
 LEAF: Final = 2
 """The role of a node that links only to hubs."""
 
-_PASSED: Final = Struct("<BIBBQIQB")
-PASSED_BYTES_MAX: Final = _PASSED.size + 8 * (HOPS_MAX + 1)
+_FORWARDED: Final = Struct("<BIBBQIQB")
+FORWARDED_HEADER_BYTES_MAX: Final = _FORWARDED.size + 8 * (HOPS_MAX + 1)
 """The most bytes that forwarding adds to a frame."""
 
 T = TypeVar("T")
@@ -86,14 +86,14 @@ class PathAdvertisement(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ForwardedHeader(NamedTuple):
-    """The header of a forwarded frame. ``at`` is the offset of the payload."""
+    """The header of a forwarded frame. ``payload_offset`` is the offset of the payload."""
 
     flags: int
     boot: int
-    way: int
+    route_id: int
     number: int
     path: tuple[int, ...]
-    at: int
+    payload_offset: int
 
 
 PROBES: Final = msgspec.msgpack.Decoder(LinkProbe)
@@ -101,7 +101,7 @@ ECHOES: Final = msgspec.msgpack.Decoder(float)
 PATH_LISTS: Final = msgspec.msgpack.Decoder(Annotated[list[PathAdvertisement], Meta(max_length=PATHS_MAX)])
 
 
-def said(op: int, content: object) -> bytes:
+def control_frame(op: int, content: object) -> bytes:
     """Encode a PROBE, ECHO or PATHS frame."""
     return frame_of([plain_record(op, content)])
 
@@ -114,20 +114,20 @@ def read(decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
         raise RemoteProtocolError(f"a record about routes that cannot be read: {error}") from None
 
 
-def passed(boot: int, way: int, number: int, path: tuple[int, ...], frame: bytes, flags: int = 0) -> bytes:
+def forwarded_frame(boot: int, way: int, number: int, path: tuple[int, ...], frame: bytes, flags: int = 0) -> bytes:
     """Wrap ``frame`` for forwarding along ``path``."""
-    length = _PASSED.size - OP_AT + 8 * len(path) + len(frame)
-    head = _PASSED.pack(BATCH, length, PASSED, flags, boot, way, number, len(path))
+    length = _FORWARDED.size - OP_AT + 8 * len(path) + len(frame)
+    head = _FORWARDED.pack(BATCH, length, FORWARDED, flags, boot, way, number, len(path))
     return b"".join((head, pack(f"<{len(path)}Q", *path), frame))
 
 
-def read_passed(frame: bytes) -> ForwardedHeader:
+def read_forwarded(frame: bytes) -> ForwardedHeader:
     """Decode the header of a forwarded frame. Raises ``RemoteProtocolError``."""
     try:
-        _, _, _, flags, boot, way, number, count = _PASSED.unpack_from(frame)
-        path = unpack_from(f"<{count}Q", frame, _PASSED.size)
+        _, _, _, flags, boot, way, number, count = _FORWARDED.unpack_from(frame)
+        path = unpack_from(f"<{count}Q", frame, _FORWARDED.size)
     except struct_error:
         raise RemoteProtocolError("a forwarded frame ends inside its header") from None
     if not 2 <= count <= HOPS_MAX + 1 or len(set(path)) != count:
         raise RemoteProtocolError(f"a path has 2 to {HOPS_MAX + 1} different nodes, not {path}")
-    return ForwardedHeader(flags, boot, way, number, path, _PASSED.size + 8 * count)
+    return ForwardedHeader(flags, boot, way, number, path, _FORWARDED.size + 8 * count)

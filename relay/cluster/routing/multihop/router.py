@@ -31,11 +31,11 @@ from relay.cluster.routing.codec import LANE
 from relay.cluster.routing.multihop import codec
 from relay.cluster.routing.multihop.codec import OP_AT, PROBE, ForwardedHeader, LinkProbe, PathAdvertisement
 from relay.cluster.routing.multihop.shortest_paths import (
-    DOUBTED_LOOKS,
-    SILENT_LOOKS,
+    SILENT_POLLS,
+    SUSPECT_POLLS,
     HopPeer,
     HopRoute,
-    chosen,
+    choose_path,
     differ,
     routes,
 )
@@ -45,7 +45,7 @@ from relay.interfaces import IRaftReceiver, IRaftTransport
 log = Logger(namespace="relay.cluster.messages.routes")
 
 POLL_INTERVAL_S: Final = 1.0
-SOON_S: Final = 0.02
+RECOMPUTE_DELAY_S: Final = 0.02
 """The delay between a link change and the recomputation of paths. It lets a burst of changes be handled together."""
 DIRECT_WAIT_POLLS: Final = 3
 """The number of polls to wait for a direct link before routing around it. Most links recover immediately."""
@@ -77,22 +77,22 @@ class MultiHopRouter:
         learnt: Callable[[dict[int, PathAdvertisement]], object] = lambda known: None,
     ) -> None:
         self.peers: dict[int, HopPeer] = {}
-        self.passed = 0  # frames forwarded for other nodes
-        self.not_passed = 0
+        self.forwarded = 0  # frames forwarded for other nodes
+        self.forward_drops = 0
         self._node = node
         self._boot = boot
         self._links = links
         self._clock = clock
         self.address = address
-        self._passed_bytes_max = passed_bytes_max
+        self._forwarded_bytes_max = passed_bytes_max
         self._role = role
-        self._learnt = learnt
+        self._on_paths = learnt
         self._upper: Any = None
-        self._ways = 0
+        self._last_route_id = 0
         self._routes: dict[int, list[HopRoute]] = {}
         self._paths: list[PathAdvertisement] = []
         self._version = 1
-        self._soon: Any = None
+        self._recompute_call: Any = None
         self._poller = LoopingCall(self._poll)
         self._poller.clock = clock
 
@@ -105,8 +105,8 @@ class MultiHopRouter:
         """Stop probing and recomputing paths."""
         if self._poller.running:
             self._poller.stop()
-        if self._soon is not None and self._soon.active():
-            self._soon.cancel()
+        if self._recompute_call is not None and self._recompute_call.active():
+            self._recompute_call.cancel()
 
     def route(self, node: int) -> HopRoute:
         """Return the current route to ``node``. It has no hops if the node is unreachable."""
@@ -124,7 +124,7 @@ class MultiHopRouter:
         hops = peer.hops
         if hops[0] == node:
             return self._links.send(node, lane, frame)
-        frame = codec.passed(self._boot, peer.way, peer.sent, (self._node, *hops), frame)
+        frame = codec.forwarded_frame(self._boot, peer.route_id, peer.sent, (self._node, *hops), frame)
         taken = self._links.send(hops[0], lane, frame)
         peer.sent += taken
         return taken
@@ -143,19 +143,19 @@ class MultiHopRouter:
     def linked(self, node: int) -> None:
         """Switch to the direct link to ``node``, which has come up."""
         peer = self.peers.setdefault(node, HopPeer())
-        peer.stands = True
-        peer.silent = peer.deaf = peer.down = peer.told = 0
+        peer.direct_up = True
+        peer.silent_polls = peer.unheard_polls = peer.down = peer.sent_version = 0
         peer.samples.clear()
         self._switch_path(node, peer, (node,))
-        self._decide_soon()
+        self._schedule_recompute()
 
     def unlinked(self, node: int) -> None:
         """Handle the loss of the direct link to ``node``. Every virtual link that used it is ended."""
-        self.peers.setdefault(node, HopPeer()).stands = False
+        self.peers.setdefault(node, HopPeer()).direct_up = False
         for other, peer in list(self.peers.items()):
             if peer.hops[:1] == (node,):
                 self._switch_path(other, peer, ())
-        self._decide_soon()
+        self._schedule_recompute()
 
     def unreachable(self, node: int) -> None:
         """Pass on the report that ``node`` does not accept connections."""
@@ -166,39 +166,41 @@ class MultiHopRouter:
         peer = self.peers.get(node) or self.peers.setdefault(node, HopPeer())
         peer.received_data = True
         op = frame[OP_AT] if len(frame) > OP_AT else 0
-        if not PROBE <= op <= codec.PASSED:  # fast path: messages
-            if peer.coming:
+        if not PROBE <= op <= codec.FORWARDED:  # fast path: messages
+            if peer.accepts_direct:
                 self._upper.received(node, frame)
-        elif op == codec.PASSED:
-            self._forward(node, codec.read_passed(frame), frame)
+        elif op == codec.FORWARDED:
+            self._forward(node, codec.read_forwarded(frame), frame)
         elif op == PROBE:
             self._probed(node, peer, codec.read(codec.PROBES, frame))
         elif op == codec.ECHO:
             took_s = self._clock.seconds() - codec.read(codec.ECHOES, frame)
             if 0 <= took_s < FORGET_POLLS * POLL_INTERVAL_S:  # otherwise the clock was changed in the meantime
                 if not peer.samples:
-                    self._decide_soon()
+                    self._schedule_recompute()
                 peer.samples.append(max(1, round(took_s * 1e6)))
         else:
             peer.paths = {each.node: each for each in codec.read(codec.PATH_LISTS, frame)}
-            self._decide_soon()
+            self._schedule_recompute()
 
     # --- incoming frames --------------------------------------------------------------------------------------------
 
     def _probed(self, node: int, peer: HopPeer, probe: LinkProbe) -> None:
-        self._links.send(node, LANE, codec.said(codec.ECHO, probe.at_s))
-        if peer.stands and not peer.samples and probe.begins:
+        self._links.send(node, LANE, codec.control_frame(codec.ECHO, probe.at_s))
+        if peer.direct_up and not peer.samples and probe.begins:
             self._probe(node, peer, begins=False)  # the first probe may have arrived before the link back was up
-        peer.deaf = 0 if probe.receiving else peer.deaf or DOUBTED_LOOKS
+        peer.unheard_polls = 0 if probe.receiving else peer.unheard_polls or SUSPECT_POLLS
         if peer.role != probe.role:
             peer.role = probe.role
-            self._decide_soon()
-        if not probe.way or (probe.boot == peer.boot and probe.way <= peer.their_way):
+            self._schedule_recompute()
+        if not probe.way or (probe.boot == peer.boot and probe.way <= peer.peer_route_id):
             return
         if probe.begins:
-            peer.boot, peer.their_way, peer.coming, peer.next = probe.boot, probe.way, True, -1
+            peer.boot, peer.peer_route_id, peer.accepts_direct, peer.next = probe.boot, probe.way, True, -1
         else:  # a delayed frame from the peer's previous process has displaced this way
-            self._links.send(node, LANE, codec.passed(probe.boot, probe.way, 0, (self._node, node), b"", codec.BROKEN))
+            self._links.send(
+                node, LANE, codec.forwarded_frame(probe.boot, probe.way, 0, (self._node, node), b"", codec.BROKEN)
+            )
 
     def _forward(self, source: int, head: ForwardedHeader, frame: bytes) -> None:
         path = head.path
@@ -206,74 +208,76 @@ class MultiHopRouter:
         if not at or path[at - 1] != source:
             raise RemoteProtocolError(f"node {source} forwarded a frame with the invalid path {path}")
         if at < len(path) - 1:
-            room = self._links.waiting_bytes(path[at + 1], LANE) < self._passed_bytes_max
+            room = self._links.waiting_bytes(path[at + 1], LANE) < self._forwarded_bytes_max
             taken = room and self._links.send(path[at + 1], LANE, frame)
-            self.passed += taken
-            self.not_passed += not taken
+            self.forwarded += taken
+            self.forward_drops += not taken
             return
         origin = path[0]
         peer = self.peers.setdefault(origin, HopPeer())
         if head.flags & codec.BROKEN:
-            if (head.boot, head.way) == (self._boot, peer.way) and peer.hops:
+            if (head.boot, head.route_id) == (self._boot, peer.route_id) and peer.hops:
                 self._switch_path(origin, peer, peer.hops)
             return
-        if head.boot == peer.boot and head.way < peer.their_way:
+        if head.boot == peer.boot and head.route_id < peer.peer_route_id:
             return
         if head.number == 0:
-            peer.boot, peer.their_way, peer.coming, peer.next = head.boot, head.way, False, 0
-        if (head.boot, head.way, head.number) == (peer.boot, peer.their_way, peer.next):
+            peer.boot, peer.peer_route_id, peer.accepts_direct, peer.next = head.boot, head.route_id, False, 0
+        if (head.boot, head.route_id, head.number) == (peer.boot, peer.peer_route_id, peer.next):
             peer.next += 1
-            if head.at < len(frame):
-                self._upper.received(origin, frame[head.at :])
-        elif not peer.complained:
-            peer.complained = True
-            self._links.send(source, LANE, codec.passed(head.boot, head.way, 0, path[::-1], b"", codec.BROKEN))
+            if head.payload_offset < len(frame):
+                self._upper.received(origin, frame[head.payload_offset :])
+        elif not peer.gap_reported:
+            peer.gap_reported = True
+            self._links.send(
+                source, LANE, codec.forwarded_frame(head.boot, head.route_id, 0, path[::-1], b"", codec.BROKEN)
+            )
 
     # --- path selection ---------------------------------------------------------------------------------------------
 
     def _poll(self) -> None:
         for node, peer in list(self.peers.items()):
-            peer.silent = 0 if peer.received_data else peer.silent + 1
-            peer.deaf += peer.deaf > 0
-            peer.down = peer.down + 1 if node in self._routes and not peer.stands else 0
-            peer.received_data = peer.complained = False
-            if peer.stands:
+            peer.silent_polls = 0 if peer.received_data else peer.silent_polls + 1
+            peer.unheard_polls += peer.unheard_polls > 0
+            peer.down = peer.down + 1 if node in self._routes and not peer.direct_up else 0
+            peer.received_data = peer.gap_reported = False
+            if peer.direct_up:
                 self._probe(node, peer, begins=False)
-            elif not peer.hops and not peer.down and peer.silent > FORGET_POLLS:
+            elif not peer.hops and not peer.down and peer.silent_polls > FORGET_POLLS:
                 del self.peers[node]
-                if not peer.way:  # it was seen but never reached, so its loss has not been reported yet
+                if not peer.route_id:  # it was seen but never reached, so its loss has not been reported yet
                     self._upper.unlinked(node)
-        self._decide()
+        self._recompute()
 
     def _probe(self, node: int, peer: HopPeer, *, begins: bool) -> None:
-        way = peer.way if peer.hops == (node,) else 0
-        probe = LinkProbe(self._boot, way, begins, peer.silent < DOUBTED_LOOKS, self._role, self._clock.seconds())
-        self._links.send(node, LANE, codec.said(PROBE, probe))
+        way = peer.route_id if peer.hops == (node,) else 0
+        probe = LinkProbe(self._boot, way, begins, peer.silent_polls < SUSPECT_POLLS, self._role, self._clock.seconds())
+        self._links.send(node, LANE, codec.control_frame(PROBE, probe))
 
-    def _decide_soon(self) -> None:
-        if self._poller.running and (self._soon is None or not self._soon.active()):
-            self._soon = self._clock.callLater(SOON_S, self._decide)
+    def _schedule_recompute(self) -> None:
+        if self._poller.running and (self._recompute_call is None or not self._recompute_call.active()):
+            self._recompute_call = self._clock.callLater(RECOMPUTE_DELAY_S, self._recompute)
 
-    def _decide(self) -> None:
+    def _recompute(self) -> None:
         """Choose the path to each node, and advertise the nodes that this one can reach."""
-        linked = {node: peer for node, peer in self.peers.items() if peer.carries(DOUBTED_LOOKS)}
+        linked = {node: peer for node, peer in self.peers.items() if peer.is_working(SUSPECT_POLLS)}
         told = (path for peer in linked.values() for path in peer.paths.values())
         direct = {
             node: PathAdvertisement(node, 0, peer.cost_us, peer.role, self.address(node))
             for node, peer in linked.items()
             if peer.samples
         }
-        self._learnt({path.node: path for path in told if not path.via and path.node != self._node} | direct)
+        self._on_paths({path.node: path for path in told if not path.via and path.node != self._node} | direct)
         offered = self._routes = routes(self._node, self.peers)
         for node in offered.keys() - self.peers.keys():
             self.peers[node] = HopPeer()
         paths = []
         for node, peer in sorted(self.peers.items()):
-            waits = not peer.stands and not peer.hops and peer.down < DIRECT_WAIT_POLLS and self.address(node)
-            if node in offered and not waits and not peer.carries(SILENT_LOOKS):
-                hops = chosen(peer.hops, offered[node])
+            waits = not peer.direct_up and not peer.hops and peer.down < DIRECT_WAIT_POLLS and self.address(node)
+            if node in offered and not waits and not peer.is_working(SILENT_POLLS):
+                hops = choose_path(peer.hops, offered[node])
             else:
-                hops = (node,) if peer.stands else ()
+                hops = (node,) if peer.direct_up else ()
             if hops != peer.hops:
                 if len(hops) > 1 and self.address(node):
                     log.warn("no direct link to node {node}: messages go through node {via}", node=node, via=hops[0])
@@ -288,11 +292,13 @@ class MultiHopRouter:
         if differ(self._paths, paths):
             self._paths = paths
             self._version += 1
-        outdated = [(node, peer) for node, peer in self.peers.items() if peer.stands and peer.told != self._version]
-        frame = codec.said(codec.PATHS, self._paths) if outdated else b""
+        outdated = [
+            (node, peer) for node, peer in self.peers.items() if peer.direct_up and peer.sent_version != self._version
+        ]
+        frame = codec.control_frame(codec.PATHS, self._paths) if outdated else b""
         for node, peer in outdated:
             if self._links.send(node, LANE, frame):
-                peer.told = self._version
+                peer.sent_version = self._version
 
     def _switch_path(self, node: int, peer: HopPeer, hops: tuple[int, ...]) -> None:
         """End the current virtual link to ``node``, and start a new one along ``hops`` unless ``hops`` is empty."""
@@ -300,8 +306,8 @@ class MultiHopRouter:
             peer.hops = ()
             self._upper.unlinked(node)
         if hops:
-            self._ways += 1
-            peer.hops, peer.way, peer.sent = hops, self._ways, 0
+            self._last_route_id += 1
+            peer.hops, peer.route_id, peer.sent = hops, self._last_route_id, 0
             if len(hops) == 1:
                 self._probe(node, peer, begins=True)
             self._upper.linked(node)

@@ -20,12 +20,12 @@ SAMPLES: Final = 10
 
 The link's cost is the shortest of them, so that a briefly busy node does not look distant.
 """
-DOUBTED_LOOKS: Final = 3
+SUSPECT_POLLS: Final = 3
 """A link that is silent for this many polls is no longer advertised."""
-SILENT_LOOKS: Final = 6
+SILENT_POLLS: Final = 6
 """A link that is silent for this many polls is bypassed.
 
-This is longer than ``DOUBTED_LOOKS`` on purpose. If the peer has died, the other nodes will have stopped advertising
+This is longer than ``SUSPECT_POLLS`` on purpose. If the peer has died, the other nodes will have stopped advertising
 paths to it by the time that this node looks for an alternative path.
 """
 HOP_US: Final = 100
@@ -52,65 +52,65 @@ class HopPeer:
     """The routing state for one other node."""
 
     __slots__ = (
+        "accepts_direct",
         "boot",
-        "coming",
-        "complained",
-        "deaf",
+        "direct_up",
         "down",
+        "gap_reported",
         "hops",
         "next",
         "paths",
+        "peer_route_id",
         "received_data",
         "role",
+        "route_id",
         "samples",
         "sent",
-        "silent",
-        "stands",
-        "their_way",
-        "told",
-        "way",
+        "sent_version",
+        "silent_polls",
+        "unheard_polls",
     )  # fmt: skip
 
     def __init__(self) -> None:
         # The direct links.
-        self.stands = False
+        self.direct_up = False
         self.received_data = False  # data has arrived since the last poll
-        self.silent = 0  # polls since data last arrived
-        self.deaf = 0  # polls for which it has reported receiving nothing from this node
+        self.silent_polls = 0  # polls since data last arrived
+        self.unheard_polls = 0  # polls for which it has reported receiving nothing from this node
         self.down = 0  # polls for which other nodes have a link to it and this one does not
         self.samples: deque[int] = deque(maxlen=SAMPLES)  # round trips; empty if it never echoed a probe
         self.role = 0
         self.paths: dict[int, PathAdvertisement] = {}  # the paths that it advertises
-        self.told = 0  # the version of this node's paths last sent to it
+        self.sent_version = 0  # the version of this node's paths last sent to it
         # The outgoing way.
         self.hops: tuple[int, ...] = ()  # empty if it is unreachable
-        self.way = 0
+        self.route_id = 0
         self.sent = 0
         # The incoming way.
         self.boot = 0
-        self.their_way = 0
-        self.coming = True  # frames on the direct link are accepted
+        self.peer_route_id = 0
+        self.accepts_direct = True  # frames on the direct link are accepted
         self.next = -1  # the number of the next forwarded frame expected, or -1 to accept none
-        self.complained = False  # a gap was reported since the last poll
+        self.gap_reported = False  # a gap was reported since the last poll
 
     @property
     def cost_us(self) -> int:
         """The round-trip time on the direct links, or 0 if it is unknown."""
         return min(self.samples, default=0)
 
-    def carries(self, looks: int) -> bool:
+    def is_working(self, looks: int) -> bool:
         """Return whether the direct link is working.
 
         A link is working if it is up and data has arrived in both directions within the last ``looks`` polls.
         """
-        return self.stands and (not self.samples or max(self.silent, self.deaf) < looks)
+        return self.direct_up and (not self.samples or max(self.silent_polls, self.unheard_polls) < looks)
 
 
 def routes(own: int, peers: Mapping[int, HopPeer]) -> dict[int, list[HopRoute]]:
     """Return all paths through other nodes, grouped by destination."""
     found: dict[int, list[HopRoute]] = {}
     for first, peer in peers.items():
-        if not peer.carries(DOUBTED_LOOKS):
+        if not peer.is_working(SUSPECT_POLLS):
             continue
         cost_us = peer.cost_us + HOP_US
         for node, path in peer.paths.items():
@@ -120,7 +120,7 @@ def routes(own: int, peers: Mapping[int, HopPeer]) -> dict[int, list[HopRoute]]:
     return found
 
 
-def chosen(present: tuple[int, ...], offered: list[HopRoute]) -> tuple[int, ...]:
+def choose_path(present: tuple[int, ...], offered: list[HopRoute]) -> tuple[int, ...]:
     """Choose a path from ``offered``.
 
     The current path, ``present``, is kept unless it is no longer offered or another path is much cheaper.

@@ -17,7 +17,7 @@ import attrs
 import msgspec
 
 from relay import errors
-from relay.admin.auth import CHALLENGE, THIS_MACHINE, ApiKeyAuthenticator, traced
+from relay.admin.auth import CHALLENGE, THIS_MACHINE, ApiKeyAuthenticator, with_trace_context
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.rest import problems
 from relay.admin.rest.csrf import has_fetch_metadata, is_cross_origin
@@ -71,21 +71,23 @@ class CableApi:
 
     async def is_online(self, user: str) -> bool:
         """Return whether the user has a session on any node."""
-        return (await self._ask(users.SHOW_USER, user=user)).sessions > 0
+        return (await self._execute(users.SHOW_USER, user=user)).sessions > 0
 
     async def kick_user(self, user: str) -> None:
         """End all of the user's sessions."""
         if not user:
             raise errors.BadBody("uid is needed")
-        await self._ask(sessions.END_SESSIONS, user=user)
+        await self._execute(sessions.END_SESSIONS, user=user)
 
     async def kick_node(self, number: int) -> None:
         """Remove a node from the cluster."""
-        await self._ask(cluster.REMOVE_MEMBER, node=number)
+        await self._execute(cluster.REMOVE_MEMBER, node=number)
 
     async def send_to_all(self, kind: int, payload: bytes) -> Reached:
         """Send a message to every session in the realm."""
-        done = await self._ask(messages.PUSH, name=_name(kind), everybody=True, metadata=TO_ALL, **_content(payload))
+        done = await self._execute(
+            messages.PUSH, name=_name(kind), everybody=True, metadata=TO_ALL, **_content(payload)
+        )
         return done.addressed, done.reached
 
     async def send_to_user(self, user: str, kind: int, payload: bytes) -> Reached:
@@ -93,7 +95,7 @@ class CableApi:
         if not user:
             raise errors.BadBody("uid is needed")
         try:
-            done = await self._ask(messages.PUSH, name=_name(kind), user=user, **_content(payload))
+            done = await self._execute(messages.PUSH, name=_name(kind), user=user, **_content(payload))
         except errors.NoReceiver:
             return 0, 0
         return done.addressed, done.reached
@@ -101,32 +103,34 @@ class CableApi:
     async def send_to_channel(self, channel: str, kind: int, payload: bytes) -> Reached:
         """Publish a message to a channel's subscribers."""
         metadata = {KIND: str(kind)} if _name(kind) != NAMES[0] else {}
-        done = await self._ask(messages.PUBLISH, channel=names.to_name(channel), metadata=metadata, **_content(payload))
+        done = await self._execute(
+            messages.PUBLISH, channel=names.to_name(channel), metadata=metadata, **_content(payload)
+        )
         return done.reached, done.reached
 
     async def join(self, user: str, roles: Mapping[str, str]) -> None:
         """Make the user a member of these channels."""
-        for channel, role in _some(roles):
-            await self._ask(channels.SUBSCRIBE, channel=channel, user=user, role=role)
+        for channel, role in _validate_roles(roles):
+            await self._execute(channels.SUBSCRIBE, channel=channel, user=user, role=role)
         if self._directory is not None:
             await self._directory.add(user, roles)
 
     async def leave(self, user: str, roles: Mapping[str, str]) -> None:
         """Remove the user from these channels."""
-        for channel, _ in _some(roles):
-            await self._ask(channels.UNSUBSCRIBE, channel=channel, user=user)
+        for channel, _ in _validate_roles(roles):
+            await self._execute(channels.UNSUBSCRIBE, channel=channel, user=user)
         if self._directory is not None:
             await self._directory.remove(user, list(roles))
 
     async def channels_of(self, user: str) -> dict[str, str]:
         """Return the user's channels, with the user's role in each."""
-        found = await self._ask(users.SHOW_USER, user=user)
+        found = await self._execute(users.SHOW_USER, user=user)
         stored = {} if self._directory is None else await self._directory.stored(user)
         return {names.to_text(each.channel): each.role for each in found.memberships} | stored
 
     async def switch_listeners(self, network: str, on: bool) -> None:
         """Start or stop the listeners for one of Cable's networks, such as ``wss``, on every node."""
-        view = await self._ask(status.STATUS)
+        view = await self._execute(status.STATUS)
         labels = [label for label, each in self._context.listeners().items() if network_of(each) == network]
         if not network or not labels:
             raise errors.NotFound(f"no listener or standby listener serves Cable's clients over {network!r}")
@@ -136,7 +140,7 @@ class CableApi:
         operation: Operation[Any, Any] = listeners.START_LISTENER if on else listeners.STOP_LISTENER
         for number in nodes:
             for label in labels:
-                await self._ask(operation, listener=label, node=number)
+                await self._execute(operation, listener=label, node=number)
         if view.missing:
             silent = ", ".join(each.node for each in view.missing)
             raise errors.Unavailable(f"these nodes did not answer, so their listeners are unchanged: {silent}")
@@ -146,7 +150,7 @@ class CableApi:
         found: list[str] = []
         after = ""
         while len(found) < USERS_MAX:
-            page = await self._ask(users.LIST_USERS, node=number, after=after, limit=PAGE_MAX)
+            page = await self._execute(users.LIST_USERS, node=number, after=after, limit=PAGE_MAX)
             found += [each.user for each in page.users]
             after = page.next
             if not after:
@@ -155,9 +159,9 @@ class CableApi:
 
     async def inspect(self) -> Reply:
         """Return the node's status, in relay's format rather than Cable's."""
-        return await self._ask(node.SHOW_NODE)
+        return await self._execute(node.SHOW_NODE)
 
-    async def _ask(self, operation: Operation[Any, Answer], **fields: object) -> Answer:
+    async def _execute(self, operation: Operation[Any, Answer], **fields: object) -> Answer:
         try:
             request: Asked = msgspec.convert(fields, operation.request)
         except msgspec.ValidationError as error:
@@ -190,7 +194,7 @@ def _content(payload: bytes) -> dict[str, object]:
     return {"data": payload, "codec": kinds.CODECS[codec_of(payload)]}
 
 
-def _some(roles: Mapping[str, str]) -> list[tuple[str, str]]:
+def _validate_roles(roles: Mapping[str, str]) -> list[tuple[str, str]]:
     if not 1 <= len(roles) <= messages.MANY_MAX:
         raise errors.BadBody(f"channels: expected 1 to {messages.MANY_MAX}")
     return [(names.to_name(channel), role) for channel, role in roles.items()]
@@ -217,7 +221,7 @@ def _object(data: bytes) -> dict[str, object]:
     return {key.lower(): value for key, value in msgspec.json.decode(data, type=dict[str, object]).items()}
 
 
-async def _answer(methods: CableApi, request: Request, data: bytes) -> object:
+async def _dispatch(methods: CableApi, request: Request, data: bytes) -> object:
     """Run the method for the request's path. Return the JSON result, or None if the response is just ``ok``."""
     query = dict(parse_qsl(request.query, max_num_fields=PARAMETERS_MAX))
     user = query.get("uid", "")
@@ -263,12 +267,12 @@ async def _serve(context: CableContext, request: Request) -> Response:
         # /kickUser changes state with a GET request, which any web page can make a browser send.
         raise HttpError(HTTPStatus.FORBIDDEN, "pages of other origins may not use this API")
     found = context.keys.backend_caller(request)
-    caller = traced(found if isinstance(found, Caller) else await found, request)
+    caller = with_trace_context(found if isinstance(found, Caller) else await found, request)
     if caller.source == THIS_MACHINE and not has_fetch_metadata(request):
         raise HttpError(HTTPStatus.UNAUTHORIZED, "without an API key, use localhost or 127.0.0.1", CHALLENGE)
     data = await request.read()
     try:
-        result = await _answer(CableApi(context, caller), request, data)
+        result = await _dispatch(CableApi(context, caller), request, data)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the request cannot be read: {error}") from None
     except errors.RelayError as error:

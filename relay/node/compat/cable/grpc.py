@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from relay import errors
-from relay.admin.auth import traced
+from relay.admin.auth import with_trace_context
 from relay.admin.dispatcher import Caller
-from relay.admin.grpc.error_details import ended
+from relay.admin.grpc.error_details import to_grpc_error
 from relay.admin.rest import problems
 from relay.http.message import Request
 from relay.node.compat.cable.api import CableApi, CableContext
@@ -23,19 +23,19 @@ PATHS: Final = tuple(
 )  # fmt: skip
 
 
-async def answer(context: CableContext, request: Request, message: bytes) -> bytes:
+async def handle_request(context: CableContext, request: Request, message: bytes) -> bytes:
     """Authenticate and run a request for one of ``PATHS``, and return the encoded response."""
     found = context.keys.backend_caller(request)
-    methods = CableApi(context, traced(found if isinstance(found, Caller) else await found, request))
+    methods = CableApi(context, with_trace_context(found if isinstance(found, Caller) else await found, request))
     try:
-        return await _answer(methods, request.path.removeprefix(PREFIX), message)
+        return await _dispatch(methods, request.path.removeprefix(PREFIX), message)
     except (Malformed, UnicodeDecodeError) as error:
-        raise ended(problems.problem_of(errors.BadBody(f"the request cannot be read: {error}"))) from None
+        raise to_grpc_error(problems.problem_of(errors.BadBody(f"the request cannot be read: {error}"))) from None
     except errors.RelayError as error:
-        raise ended(problems.problem_of(error)) from None
+        raise to_grpc_error(problems.problem_of(error)) from None
 
 
-async def _answer(methods: CableApi, name: str, message: bytes) -> bytes:
+async def _dispatch(methods: CableApi, name: str, message: bytes) -> bytes:
     decoded = FlatMessage(message)
     if name == "KickNode":
         await methods.kick_node(decoded.number(1))

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from relay import errors
-from relay.admin.auth import ApiKeyAuthenticator, traced
+from relay.admin.auth import ApiKeyAuthenticator, with_trace_context
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import channels, messages, node, sessions
 from relay.admin.schema.base import PAGE_MAX, Codec, Failed
@@ -127,7 +127,7 @@ class CentrifugoMethods:
         if method not in METHODS:
             return {"error": codes.error(104, f"there is no method {method!r}")}
         try:
-            return {"result": await METHODS[method](self, _wanted(data or b"{}"), caller)}
+            return {"result": await METHODS[method](self, _decode_params(data or b"{}"), caller)}
         except ApiError as fault:
             return {"error": codes.error(fault.code, str(fault))}
         except DECODE_ERRORS as error:
@@ -139,13 +139,13 @@ class CentrifugoMethods:
 
     async def _publish(self, wanted: ApiParams, caller: Caller) -> Json:
         reply = await self._dispatcher.execute(messages.PUBLISH, _publication(wanted, wanted.channel), caller)
-        return _place(reply)
+        return _position(reply)
 
     async def _broadcast(self, wanted: ApiParams, caller: Caller) -> Json:
         """Publish to several channels and return the outcome for each."""
         steps = tuple(messages.Step(publish=_publication(wanted, each)) for each in wanted.channels)
         found = await self._dispatcher.execute(messages.BATCH, messages.Batch(steps=steps), caller)
-        return {"responses": [_stepped(each) for each in found.replies]}
+        return {"responses": [_step_result(each) for each in found.replies]}
 
     async def _rpc(self, wanted: ApiParams, caller: Caller) -> Json:
         data = b"" if wanted.params is UNSET else bytes(wanted.params)
@@ -181,7 +181,7 @@ class CentrifugoMethods:
             raise errors.Unavailable(STALE)
         if since.epoch and since.epoch != found.epoch:
             raise ApiError(codes.UNRECOVERABLE)
-        return {"publications": list(map(_shown, found.messages)), "offset": found.last, "epoch": found.epoch}
+        return {"publications": list(map(_message_json, found.messages)), "offset": found.last, "epoch": found.epoch}
 
     async def _history_remove(self, wanted: ApiParams, caller: Caller) -> Json:
         request = channels.PurgeHistory(channel=_channel(wanted.channel))
@@ -303,13 +303,14 @@ class CentrifugoApi:
     def routes(self) -> list[Route]:
         """Return the API's HTTP routes."""
         return [
-            Route("POST", PATH, self._old, self._limits), Route("POST", f"{PATH}/*", self._answer, self._limits),
+            Route("POST", PATH, self._handle_legacy, self._limits),
+            Route("POST", f"{PATH}/*", self._handle_request, self._limits),
         ]  # fmt: skip
 
-    async def _answer(self, request: Request) -> Response:
+    async def _handle_request(self, request: Request) -> Response:
         method = request.rest.rstrip("/")
         if not method:
-            return await self._old(request)
+            return await self._handle_legacy(request)
         caller = await self._caller(request)
         data = await request.read()
         if method not in METHODS:
@@ -327,7 +328,7 @@ class CentrifugoApi:
             output = output["result"]
         return Response(msgspec.json.encode(output), status, [JSON, NO_STORE])
 
-    async def _old(self, request: Request) -> Response:
+    async def _handle_legacy(self, request: Request) -> Response:
         """Handle the legacy format, in which commands and replies are written one per line or as a list."""
         caller = await self._caller(request)
         data = await request.read()
@@ -337,7 +338,7 @@ class CentrifugoApi:
         try:
             if listed:
                 lines = [bytes(each) for each in msgspec.json.decode(data, type=_Commands)]
-            wanted = [_wanted(line) for line in lines if line.strip()]
+            wanted = [_decode_params(line) for line in lines if line.strip()]
         except DECODE_ERRORS as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body has no commands: {error}") from None
         for each in wanted:
@@ -347,10 +348,10 @@ class CentrifugoApi:
 
     async def _caller(self, request: Request) -> Caller:
         found = self._keys.backend_caller(request)
-        return traced(found if isinstance(found, Caller) else await found, request)
+        return with_trace_context(found if isinstance(found, Caller) else await found, request)
 
 
-def _wanted(data: bytes) -> ApiParams:
+def _decode_params(data: bytes) -> ApiParams:
     """Decode parameters as leniently as Centrifugo does: ignore the case of names, and treat null as absent."""
     payloads: Json = {}
     options: Json = {}
@@ -360,18 +361,18 @@ def _wanted(data: bytes) -> ApiParams:
             payloads[name] = raw
         elif name in ApiParams.__struct_fields__ or name in _ALIASES:
             if (value := msgspec.json.decode(raw)) not in (None, "", []):
-                options[_ALIASES.get(name, name)] = _loosened(value)
+                options[_ALIASES.get(name, name)] = _normalize(value)
     if "commands" in payloads:
         payloads["commands"] = msgspec.json.decode(payloads["commands"], type=tuple[dict[str, Raw], ...] | None) or ()
     return msgspec.structs.replace(msgspec.convert(options, ApiParams, strict=False), **payloads)
 
 
-def _loosened(value: Any) -> Any:
+def _normalize(value: Any) -> Any:
     """Drop nulls, and turn integers such as user ids into text. Numeric parameters are converted back later."""
     if isinstance(value, dict):
-        return {name: _loosened(each) for name, each in value.items() if each is not None}
+        return {name: _normalize(each) for name, each in value.items() if each is not None}
     if isinstance(value, list):
-        return [_loosened(each) for each in value]
+        return [_normalize(each) for each in value]
     return str(value) if type(value) is int else value
 
 
@@ -405,15 +406,15 @@ def _publication(wanted: ApiParams, channel: str) -> messages.Publish:
     )  # fmt: skip
 
 
-def _place(reply: messages.Published) -> Json:
+def _position(reply: messages.Published) -> Json:
     return {"offset": reply.offset, "epoch": reply.epoch} if reply.offset else {}
 
 
-def _stepped(step: messages.Stepped) -> Json:
+def _step_result(step: messages.Stepped) -> Json:
     if isinstance(step.error, Failed):
         return {"error": _error(step.error.code, step.error.detail)}
     assert isinstance(step.publish, messages.Published)
-    return {"result": _place(step.publish)}
+    return {"result": _position(step.publish)}
 
 
 def _value(said: MessageShown | messages.Called) -> Any:
@@ -421,7 +422,7 @@ def _value(said: MessageShown | messages.Called) -> Any:
     return next((each for each in (said.body, said.text, said.data) if each is not UNSET), None)
 
 
-def _shown(message: MessageShown) -> Json:
+def _message_json(message: MessageShown) -> Json:
     output: Json = {"data": _value(message), "offset": message.offset}
     if message.session:
         output["info"] = client_info_of(message.user, message.session)

@@ -39,7 +39,7 @@ _emulation: Final = msgspec.json.Decoder(commands.Emulation).decode
 
 def routes(hub: Hub) -> list[Route]:
     """Return the routes of all of Centrifuge's HTTP transports."""
-    found = [Route("POST", "/emulation", EmulationEndpoint(hub).take)]
+    found = [Route("POST", "/emulation", EmulationEndpoint(hub).handle)]
     for name, made in {
         "http_stream": _lines, "sse": _events, "uni_http_stream": _one_way_lines, "uni_sse": _one_way_events,
     }.items():  # fmt: skip
@@ -48,7 +48,7 @@ def routes(hub: Hub) -> list[Route]:
     return [*found, *(Route("OPTIONS", path, preflight) for path in {each.path for each in found})]
 
 
-Make = Callable[[Any, bytes, Callable[[bytes], bytes]], "HttpStreamProtocol"]
+ProtocolFactory = Callable[[Any, bytes, Callable[[bytes], bytes]], "HttpStreamProtocol"]
 """The type of a function that creates the protocol for a streaming request.
 
 Its arguments are the listener context, the request's content type, and a function that builds the response headers for
@@ -63,7 +63,7 @@ def _require_transport(request: Request, *names: str) -> None:
         raise HttpError(HTTPStatus.NOT_FOUND, f"{' or '.join(names)} is not enabled (centrifuge.transports)")
 
 
-def _stream(name: str, make: Make) -> Callable[[Request], Any]:
+def _stream(name: str, make: ProtocolFactory) -> Callable[[Request], Any]:
     async def serve(request: Request) -> Response:
         _require_transport(request, name)
         headers = shared(request)
@@ -113,7 +113,7 @@ class EmulationEndpoint:
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
 
-    async def take(self, request: Request) -> Response:
+    async def handle(self, request: Request) -> Response:
         """Forward a request's commands to their session, and respond with 204.
 
         If the session is unknown, respond with 404. The client must then reconnect.

@@ -80,19 +80,19 @@ class DueGate:
         self._hub = hub
         self._access = access
         self._peers = peers
-        self._forms = forms
+        self._layouts = forms
         self._locator = locator
-        self._of_session: dict[Session, GateClient] = {}
+        self._by_session: dict[Session, GateClient] = {}
         self._nodes = RouteTable()
         self._provided: dict[str, int] = {}
         self._cid = 0
 
     def peers_changed(self) -> None:
         """Register a procedure for each route that the known nodes serve."""
-        self._nodes, local = RouteTable(self._peers.known.values()), self._hub.local
+        self._nodes, local = RouteTable(self._peers.instances.values()), self._hub.local
         for name in self._provided:
             del local[name]
-        named = {form.meaning(number)[1]: number for form in self._forms for number in self._nodes.routes}
+        named = {form.meaning(number)[1]: number for form in self._layouts for number in self._nodes.routes}
         self._provided = {name: number for name, number in named.items() if name not in local}
         self._hub.provide(dict.fromkeys(self._provided, self))
 
@@ -145,13 +145,13 @@ class DueGate:
             client.uid = 0
 
     def _trigger(self, event: int, client: GateClient) -> None:
-        for each in self._peers.known.values():
+        for each in self._peers.instances.values():
             if event in each.events:
-                self._peers.tell(each.id, Request(link.TRIGGER, 0, event, client.cid, client.uid))
+                self._peers.try_send(each.id, Request(link.TRIGGER, 0, event, client.cid, client.uid))
 
     def _deliver(self, session: Session, message: Message, answer: IResponder | None, may_wait: bool = True) -> None:
         """Forward a frame to its node. If the frame is a call, complete the call. Raises ``RelayError``."""
-        client, number = self._of_session.get(session), self._provided.get(message.name)
+        client, number = self._by_session.get(session), self._provided.get(message.name)
         if client is None or number is None or client.machine.layout.route_of(message.name) != number:
             raise errors.Unsupported(f"{message.name} is a route of a node of due, which serves clients of due only")
         if client.waiting:
@@ -214,12 +214,12 @@ class DueGate:
         if session.peer is not None and isinstance(session.peer.machine, DueProtocol):
             self._cid += 1
             client = GateClient(self._cid, session, session.peer.machine)
-            self.clients[client.cid] = self._of_session[session] = client
+            self.clients[client.cid] = self._by_session[session] = client
             self._trigger(link.CONNECTED, client)
 
     def session_ended(self, session: Session, text: str) -> None:
         """Notify the nodes that a due client has disconnected."""
-        client = self._of_session.pop(session, None)
+        client = self._by_session.pop(session, None)
         if client is not None:
             del self.clients[client.cid]
             self._trigger(link.DISCONNECTED, client)
@@ -240,7 +240,7 @@ class GateRequestHandler:
         self._hub = hub
         self._access = access
         self._links = peers.links
-        self._form = forms[0]
+        self._layout = forms[0]
         self._gate = DueGate(hub, access, peers, forms, locator)
         self._table: dict[int, Callable[[Request], bytes | Deferred[bool]]] = {
             link.BIND: self._bind, link.UNBIND: self._unbind, link.GET_IP: self._address, link.STAT: self._count,
@@ -281,30 +281,30 @@ class GateRequestHandler:
     def _bind(self, request: Request) -> Deferred[bool]:
         if request.uid <= 0:
             raise errors.BadBody("a uid must be positive")
-        return self._gate.bind(self._one(link.CONNECTION, request.target), request.uid)
+        return self._gate.bind(self._find_client(link.CONNECTION, request.target), request.uid)
 
     def _unbind(self, request: Request) -> Deferred[bool]:
-        return self._gate.bind(self._one(link.USER, request.uid), 0)
+        return self._gate.bind(self._find_client(link.USER, request.uid), 0)
 
     def _address(self, request: Request) -> bytes:
-        peer = self._one(request.kind, request.target).session.peer
+        peer = self._find_client(request.kind, request.target).session.peer
         try:
             return IPv4Address(peer.address if peer is not None else "").packed
         except ValueError:
             return b""  # the protocol has room for IPv4 only
 
     def _count(self, request: Request) -> bytes:
-        return link.total(len(self._all(request.kind)))
+        return link.total(len(self._clients_of_kind(request.kind)))
 
     def _is_online(self, request: Request) -> bytes:
-        return bytes((request.target in self._all(request.kind),))
+        return bytes((request.target in self._clients_of_kind(request.kind),))
 
     def _disconnect(self, request: Request) -> bytes:
-        _close((self._one(request.kind, request.target).session,))
+        _close((self._find_client(request.kind, request.target).session,))
         return b""
 
     def _push(self, request: Request) -> bytes:
-        self._send(request, kinds.PUSH, "", [self._one(request.kind, request.target).session])
+        self._send(request, kinds.PUSH, "", [self._find_client(request.kind, request.target).session])
         return b""
 
     def _push_many(self, request: Request) -> bytes:
@@ -324,7 +324,7 @@ class GateRequestHandler:
         return b""
 
     def _send(self, request: Request, kind: int, name: str, sessions: list[Session]) -> bytes:
-        form = self._form
+        form = self._layout
         if not form.is_data(request.frame):
             raise errors.BadBody("the frame does not fit due.byte_order, due.route_bytes and due.seq_bytes")
         route, seq = (*form.head.unpack_from(request.frame)[2:], 0)[:2]
@@ -337,19 +337,19 @@ class GateRequestHandler:
             _close(sessions)
         return link.total(reached)
 
-    def _all(self, kind: int) -> dict[int, GateClient]:
+    def _clients_of_kind(self, kind: int) -> dict[int, GateClient]:
         if kind not in (link.CONNECTION, link.USER):
             raise errors.BadBody(f"there are no sessions of kind {kind}")
         return self._gate.clients if kind == link.CONNECTION else self._gate.users
 
-    def _one(self, kind: int, target: int) -> GateClient:
-        client = self._all(kind).get(target)
+    def _find_client(self, kind: int, target: int) -> GateClient:
+        client = self._clients_of_kind(kind).get(target)
         if client is None:
             raise errors.NoReceiver(NO_SUCH_CLIENT)
         return client
 
     def _sessions(self, request: Request) -> Iterator[Session]:
-        known = self._all(request.kind)
+        known = self._clients_of_kind(request.kind)
         targets = known if request.route == link.BROADCAST else request.targets
         return (known[each].session for each in targets if each in known)
 

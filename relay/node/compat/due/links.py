@@ -56,7 +56,7 @@ class LinkHandler(Protocol):
 class DueLinkFactory(protocol.Factory):
     """Creates incoming links and holds the state that all links share.
 
-    ``own`` is the handshake request with which this instance identifies itself.
+    ``handshake`` is the handshake request with which this instance identifies itself.
     """
 
     noisy = False
@@ -70,10 +70,10 @@ class DueLinkFactory(protocol.Factory):
         served: Callable[[], LinkHandler],
     ) -> None:
         self.section = section
-        self.own = own
+        self.handshake = own
         self.frame_bytes_max = frame_bytes_max
         self.clock = clock
-        self.served = served
+        self.get_handler = served
         self.incoming: set[IncomingLink] = set()
         self._networks = NetworkFilter(section.allow)
         self._log_throttle = LogThrottle(clock, WARN_S)
@@ -113,7 +113,7 @@ class _Link(protocol.Protocol):
     def write(self, frame: bytes) -> None:
         """Write a frame. Raise ``Full`` if too much data is already buffered."""
         if self._waiting_bytes is not None:
-            _check_room(self._links, self._name, self._waiting_bytes + len(frame))
+            _check_capacity(self._links, self._name, self._waiting_bytes + len(frame))
             self._waiting_bytes += len(frame)
         self.transport.write(frame)
 
@@ -123,7 +123,7 @@ class _Link(protocol.Protocol):
         self._links.warn(f"closed {self._name}", f"the link with {self._name} is closed: {why}")
         self.transport.abortConnection()
 
-    def take(self, frame: bytes) -> None:
+    def frame_received(self, frame: bytes) -> None:
         """Handle one frame. Raise ``RemoteProtocolError`` if it is invalid."""
         raise NotImplementedError
 
@@ -143,7 +143,7 @@ class _Link(protocol.Protocol):
     def dataReceived(self, data: bytes) -> None:
         try:
             for frame in () if self._closed else self._frames.receive(data):
-                self.take(frame)
+                self.frame_received(frame)
         except RemoteProtocolError as error:
             self.abort(str(error))
 
@@ -175,11 +175,11 @@ class IncomingLink(_Link):
             except Full as error:
                 self.abort(str(error))
 
-    def take(self, frame: bytes) -> None:
+    def frame_received(self, frame: bytes) -> None:
         """Handle the handshake, or pass a later request to the handler."""
         request = link.read(frame)
         if self.id and request.route != link.HANDSHAKE:
-            self._links.served().serve(self, request)
+            self._links.get_handler().serve(self, request)
         elif not self.id and request.route == link.HANDSHAKE and 0 < len(request.text) <= ID_CHARACTERS_MAX:
             self.kind, self.id = request.kind, request.text
             self.answer(request, link.OK)
@@ -227,7 +227,7 @@ class IncomingLink(_Link):
         if self._deadline is not None and self._deadline.active():
             self._deadline.cancel()
         if self.id and not any((each.kind, each.id) == (self.kind, self.id) for each in links.incoming):
-            links.served().unlinked(self)
+            links.get_handler().unlinked(self)
 
 
 class OutgoingLink(protocol.Factory):
@@ -252,13 +252,13 @@ class OutgoingLink(protocol.Factory):
             return
         if links.clock.seconds() < self._retry_s:
             raise Unavailable(f"{self._name} cannot be reached")
-        _check_room(links, self._name, len(self._waiting) + len(frame))
+        _check_capacity(links, self._name, len(self._waiting) + len(frame))
         self._waiting += frame
         if self._connecting is None:
             connecting: Deferred[Any] = self._endpoint.connect(self)
             self._connecting = connecting
-            connecting.addCallback(lambda connection: connection.greeted)
-            connecting.addTimeout(links.section.connect_s, links.clock).addCallbacks(self._greeted, self._failed)
+            connecting.addCallback(lambda connection: connection.handshake_done)
+            connecting.addTimeout(links.section.connect_s, links.clock).addCallbacks(self._handshake_done, self._failed)
 
     def close(self) -> None:
         """Close the link after flushing it, waiting at most ``connect_s``."""
@@ -267,7 +267,7 @@ class OutgoingLink(protocol.Factory):
         if self._open is not None:
             self._open.close()
 
-    def _greeted(self, connection: _OutgoingProtocol) -> None:
+    def _handshake_done(self, connection: _OutgoingProtocol) -> None:
         self._connecting, self._open = None, connection
         waiting, self._waiting = self._waiting, bytearray()
         connection.transport.write(bytes(waiting))
@@ -291,15 +291,15 @@ class OutgoingLink(protocol.Factory):
 class _OutgoingProtocol(_Link):
     """The connection of an ``OutgoingLink``.
 
-    ``greeted`` fires with this protocol once the peer has acknowledged the handshake.
+    ``handshake_done`` fires with this protocol once the peer has acknowledged the handshake.
     """
 
     def __init__(self, links: DueLinkFactory, name: str, lost: Callable[[_OutgoingProtocol], None]) -> None:
         super().__init__(links, name, REPLY_BYTES_MAX)
-        self.greeted: Deferred[_OutgoingProtocol] = Deferred(lambda _: self.transport.abortConnection())
-        self._lost = lost
-        self._beats = LoopingCall(self._beat)
-        self._beats.clock = links.clock
+        self.handshake_done: Deferred[_OutgoingProtocol] = Deferred(lambda _: self.transport.abortConnection())
+        self._on_lost = lost
+        self._heartbeats = LoopingCall(self._send_heartbeat)
+        self._heartbeats.clock = links.clock
         self._deadline: IDelayedCall | None = None
 
     def close(self) -> None:
@@ -308,30 +308,30 @@ class _OutgoingProtocol(_Link):
         self.transport.unregisterProducer()
         self.transport.loseConnection()
 
-    def take(self, frame: bytes) -> None:
-        if self.greeted.called or frame != link.reply(self._links.own, link.OK):
+    def frame_received(self, frame: bytes) -> None:
+        if self.handshake_done.called or frame != link.reply(self._links.handshake, link.OK):
             raise RemoteProtocolError("the peer did not respond as a due gate or node")
-        self.greeted.callback(self)
+        self.handshake_done.callback(self)
 
-    def _beat(self) -> None:
+    def _send_heartbeat(self) -> None:
         if self._waiting_bytes is None:
             self.transport.write(link.HEARTBEAT)
 
     def connectionMade(self) -> None:
         super().connectionMade()
-        self.transport.write(link.write(self._links.own))
-        self._beats.start(self._links.section.heartbeat_s, now=False)
+        self.transport.write(link.write(self._links.handshake))
+        self._heartbeats.start(self._links.section.heartbeat_s, now=False)
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
-        self._beats.stop()
+        self._heartbeats.stop()
         if self._deadline is not None and self._deadline.active():
             self._deadline.cancel()
-        self._lost(self)
-        if not self.greeted.called:
-            self.greeted.errback(reason)
+        self._on_lost(self)
+        if not self.handshake_done.called:
+            self.handshake_done.errback(reason)
 
 
-def _check_room(links: DueLinkFactory, name: str, waiting_bytes: int) -> None:
+def _check_capacity(links: DueLinkFactory, name: str, waiting_bytes: int) -> None:
     most = links.section.waiting_bytes_max
     if waiting_bytes > most:
         raise Full(f"more than {most} bytes are queued for {name} (due_cluster.waiting_bytes_max)")

@@ -65,7 +65,7 @@ class Locator:
         entries = [endpoint(*host_and_port(each)) for each in (section.address, *section.seeds)]
         self._commands = RedisClient(entries, endpoint, login, section.address, clock, self._read_all)
         # A Redis Cluster sends these events to all its servers, so any key will do to choose one.
-        self._events = self._commands.connect(section.prefix, self._subscribe, _nothing, self._event_received)
+        self._events = self._commands.connect(section.prefix, self._subscribe, _noop, self._event_received)
 
     @property
     def error(self) -> str:
@@ -141,5 +141,5 @@ class Locator:
             del nodes[event.alias]
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Ignore a disconnect, which ``OutageLog`` has already logged."""

@@ -59,12 +59,12 @@ class RemoteClients:
         self._access = access
         self._peers = peers
         self._listener_context = listener_context
-        self._form = layout_of(listener_context.listener.due)
+        self._layout = layout_of(listener_context.listener.due)
         self._clients: dict[tuple[str, int], RemoteClient] = {}
 
     def routes(self) -> list[Route]:
         """Return the routes to register with due: the configured routes, plus every route that has a handler."""
-        form = self._form
+        form = self._layout
         numbers = {each.route for each in self._listener_context.listener.due.routes}
         handled = (form.route_of(name) for name in self._hub.local if name.startswith(PREFIX))
         numbers.update(each for each in handled if each is not None)
@@ -86,7 +86,7 @@ class RemoteClients:
     def unlinked(self, source: IncomingLink) -> None:
         """Drop the clients of a gate whose link was lost, because the gate can no longer report their disconnects."""
         for key in [each for each in self._clients if each[0] == source.id and source.kind == link.GATE]:
-            self._clients.pop(key).gone()
+            self._clients.pop(key).disconnect()
 
     def _serve(self, source: IncomingLink, request: Request) -> None:
         if source.kind != link.GATE or request.route not in (link.TRIGGER, link.DELIVER):
@@ -95,15 +95,15 @@ class RemoteClients:
         if request.route == link.TRIGGER and request.kind in (link.CONNECTED, link.DISCONNECTED):
             # A restarted gate reuses connection IDs, possibly before its old links are detected as dead.
             if key in self._clients:
-                self._clients.pop(key).gone()
+                self._clients.pop(key).disconnect()
             if request.kind == link.DISCONNECTED:
                 return
-        if request.route == link.DELIVER and not self._form.is_data(request.frame):
+        if request.route == link.DELIVER and not self._layout.is_data(request.frame):
             raise errors.BadBody("the frame does not fit due_cluster.clients")
         remote = self._clients.get(key)
         if remote is None or remote.may_return:
             remote = self._begin(key)
-        remote.take(request)
+        remote.handle(request)
 
     def _begin(self, key: tuple[str, int]) -> RemoteClient:
         listener_context = self._listener_context
@@ -151,7 +151,7 @@ class RemoteClient:
         self._listener_context.arrive("")
         self._stream.makeConnection(self)
 
-    def take(self, request: Request) -> None:
+    def handle(self, request: Request) -> None:
         """Handle an event or frame from the gate. Raise ``RelayError`` if its user cannot be bound."""
         if request.uid != self._reported:
             self._reported = self._uid = request.uid
@@ -163,22 +163,22 @@ class RemoteClient:
         if request.frame and self._stream.transport is not None:
             self._stream.dataReceived(request.frame)
 
-    def gone(self) -> None:
+    def disconnect(self) -> None:
         """End the connection to the core."""
         if self._stream.transport is not None:
             self._stream.connectionLost(Failure(ConnectionDone()))
 
     def push(self, frame: bytes) -> bool:
         """Send a frame to the client through its gate. Return False if it could not be sent."""
-        return self._peers.tell(self._gate, Request(link.PUSH, 0, link.CONNECTION, self._cid, 0, frame))
+        return self._peers.try_send(self._gate, Request(link.PUSH, 0, link.CONNECTION, self._cid, 0, frame))
 
-    def speaks_for(self, user: str) -> None:
+    def sync_user(self, user: str) -> None:
         """Send the gate a bind or unbind request if the session's user has changed."""
         before, uid = self._uid, uid_of(user)
         if uid != before and (uid or self._applied == self._reported):
             self._uid = uid
             request = Request(link.BIND, target=self._cid, uid=uid) if uid else Request(link.UNBIND, uid=before)
-            self._peers.tell(self._gate, request)
+            self._peers.try_send(self._gate, request)
 
     def closed(self, reason: int) -> None:
         """Ask the gate to disconnect the client, because the core has ended its session.
@@ -189,7 +189,7 @@ class RemoteClient:
         self.may_return = reason in (kinds.DRAIN, kinds.UNAVAILABLE)
         if not self.may_return:
             request = Request(link.DISCONNECT, 0, link.CONNECTION, self._cid)
-            self.may_return = not self._peers.tell(self._gate, request)
+            self.may_return = not self._peers.try_send(self._gate, request)
 
     # --- StreamTransport --------------------------------------------------------------------------------------------
 
@@ -201,11 +201,11 @@ class RemoteClient:
 
     def loseConnection(self) -> None:
         """End the connection in the next reactor iteration."""
-        self._listener_context.clock.callLater(0, self.gone)
+        self._listener_context.clock.callLater(0, self.disconnect)
 
     def abortConnection(self) -> None:
         """End the connection immediately."""
-        self.gone()
+        self.disconnect()
 
     def registerProducer(self, producer: object, streaming: bool) -> None:
         """Do nothing, because the link enforces the buffer limit."""
@@ -238,7 +238,7 @@ class _Machine(DueProtocol):
     def identity(self, identity: Any) -> None:
         self._identity = identity
         if identity is not None:
-            self.remote.speaks_for(identity.user)
+            self.remote.sync_user(identity.user)
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         self.scheduler = turns

@@ -16,7 +16,7 @@ class Peers:
     """Sends requests to due instances by ID.
 
     Attributes:
-        known: The instances, by ID.
+        instances: The instances, by ID.
 
     Args:
         endpoint: Returns the client endpoint for a host and port.
@@ -24,28 +24,28 @@ class Peers:
 
     def __init__(self, links: DueLinkFactory, endpoint: Callable[[str, int], IStreamClientEndpoint]) -> None:
         self.links = links
-        self.known: dict[str, Instance] = {}
+        self.instances: dict[str, Instance] = {}
         self._endpoint = endpoint
         self._outgoing: dict[str, OutgoingLink] = {}
 
-    def use(self, instances: Iterable[Instance]) -> bool:
+    def update(self, instances: Iterable[Instance]) -> bool:
         """Replace the known instances, closing obsolete links. Return whether anything changed."""
-        before, self.known = self.known, {each.id: each for each in instances}
+        before, self.instances = self.instances, {each.id: each for each in instances}
         for id_ in list(self._outgoing):
-            if id_ not in self.known or self.known[id_].endpoint != before[id_].endpoint:
+            if id_ not in self.instances or self.instances[id_].endpoint != before[id_].endpoint:
                 self._outgoing.pop(id_).close()
-        return before != self.known
+        return before != self.instances
 
     def send(self, id_: str, request: Request) -> None:
         """Send a request to an instance. Raise ``RelayError`` if it is unknown, unreachable or congested."""
         outgoing = self._outgoing.get(id_)
         if outgoing is None:
-            if id_ not in self.known:
+            if id_ not in self.instances:
                 raise NoReceiver(f"{id_!r} is neither in due_cluster.peers nor in the registry")
-            outgoing = self._outgoing[id_] = OutgoingLink(self.links, id_, self._endpoint(*self.known[id_].address))
+            outgoing = self._outgoing[id_] = OutgoingLink(self.links, id_, self._endpoint(*self.instances[id_].address))
         outgoing.send(request)
 
-    def tell(self, id_: str, request: Request) -> bool:
+    def try_send(self, id_: str, request: Request) -> bool:
         """Send a request, but log a failure and return False instead of raising."""
         try:
             self.send(id_, request)

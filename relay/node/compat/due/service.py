@@ -88,7 +88,9 @@ class DueService(NodeService):
             self._catalog, registry = catalog, DueRegistry(catalog, settings.kind)
             renew_s = min(settings.look_s, settings.ttl_s / RENEWALS)
             self._pollers = [
-                Poller("looking for instances of due", partial(self._look, registry), settings.look_s, reactor),
+                Poller(
+                    "looking for instances of due", partial(self._poll_registry, registry), settings.look_s, reactor
+                ),
                 Poller("registering with due", partial(self._register, registry), renew_s, reactor),
             ]
 
@@ -100,7 +102,7 @@ class DueService(NodeService):
             self.port = self._reactor.listenTCP(port, self._links, BACKLOG, host)
         except CannotListenError as error:
             raise ConfigError(f"due_cluster.address: cannot listen there: {error.socketError}") from None
-        self._use([])
+        self._update_peers([])
         if self._locator is not None:
             self._locator.start()
         for each in self._pollers:
@@ -145,13 +147,13 @@ class DueService(NodeService):
     def _endpoint(self, host: str, port: int) -> IStreamClientEndpoint:
         return HostnameEndpoint(self._reactor, host, port, self._section.connect_s)
 
-    def _use(self, registered: list[Instance]) -> None:
-        if self._peers.use([*registered, *map(instance_of, self._section.peers)]):
+    def _update_peers(self, registered: list[Instance]) -> None:
+        if self._peers.update([*registered, *map(instance_of, self._section.peers)]):
             self._role.peers_changed()
 
-    async def _look(self, registry: DueRegistry) -> None:
+    async def _poll_registry(self, registry: DueRegistry) -> None:
         """Reload the list of peers from the registry. If the registry cannot be read, keep the current list."""
-        self._use(await registry.members("node" if self._section.role == "gate" else "gate"))
+        self._update_peers(await registry.members("node" if self._section.role == "gate" else "gate"))
 
     async def _register(self, registry: DueRegistry) -> None:
         role, at = self._section.role, self.port.getHost()
@@ -173,7 +175,7 @@ class DueService(NodeService):
         if self.port is not None:
             for each in list(self._links.incoming):
                 each.transport.abortConnection()
-            self._peers.use(())
+            self._peers.update(())
             if self._locator is not None:
                 await self._locator.stop()
             stopped = self.port.stopListening()

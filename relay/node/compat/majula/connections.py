@@ -54,7 +54,7 @@ class NullTransport:
     ) -> None:
         self._listener_context = listener_context
         self._host = host
-        self._over = False
+        self._closed = False
         self._producer: Any = None
         self.stream = DialectStreamProtocol(
             listener_context, Peer(PendingConnection(listener_context, None, host), self, label, machine), machine
@@ -67,8 +67,8 @@ class NullTransport:
 
     def end(self, reason: str) -> None:
         """Report the connection as lost. Later calls do nothing."""
-        if not self._over:
-            self._over = True
+        if not self._closed:
+            self._closed = True
             self.stream.connectionLost(Failure(ConnectionDone(reason)))
 
     def writable(self, yes: bool) -> None:
@@ -101,23 +101,23 @@ class NullTransport:
         """Do nothing, because reading is never paused."""
 
 
-class _Outside(NullTransport):
+class _WireTransport(NullTransport):
     """The transport of a dialled link."""
 
     def __init__(
         self, listener_context: ListenerContext, link: MajulaLinkProtocol, address: Address, below: Transport
     ) -> None:
-        self._below = below
+        self._underlying = below
         super().__init__(listener_context, link, address.host, address.scheme)
 
     def write(self, data: bytes) -> None:
-        self._below.write(data)
+        self._underlying.write(data)
 
     def loseConnection(self) -> None:
-        self._below.close()
+        self._underlying.close()
 
     def abortConnection(self) -> None:
-        self._below.abort()
+        self._underlying.abort()
 
 
 class PeerDialer:
@@ -139,12 +139,12 @@ class PeerDialer:
         self._backoff = Backoff(REDIAL_S_MIN, timeout_s)
         self._timer: Task | None = None
         self._attempt: Task | None = None
-        self._open: tuple[MajulaLinkProtocol, _Outside] | None = None
+        self._open: tuple[MajulaLinkProtocol, _WireTransport] | None = None
         self.stopped = False
 
     def dial(self) -> None:
         """Start a connection attempt that times out after ``timeout_s``."""
-        self._after(self._timeout_s, self._late)
+        self._schedule(self._timeout_s, self._timed_out)
         # implements the same callbacks
         self._attempt = self._runtime.open(self._address, self)  # type: ignore[arg-type]
 
@@ -161,7 +161,7 @@ class PeerDialer:
         """Hand the new connection to the core, which enforces timeouts from here on."""
         self._cancel()
         link = MajulaLinkProtocol(self._listener_context, dialled=True)
-        self._open = link, _Outside(self._listener_context, link, self._address, transport)
+        self._open = link, _WireTransport(self._listener_context, link, self._address, transport)
         self._open[1].start()
 
     def received(self, data: bytes) -> None:
@@ -195,14 +195,14 @@ class PeerDialer:
             self._cancel()
         elif not self.stopped:
             self._listener_context.warn(str(self._address), f"no link to {self._address}, dialling again: {reason}")
-            self._after(self._backoff.next_s(), self.dial)
+            self._schedule(self._backoff.next_s(), self.dial)
 
-    def _late(self) -> None:
+    def _timed_out(self) -> None:
         assert self._attempt is not None
         self.lost("no connection in time (majula.idle_timeout_s)")
         self._attempt.cancel()
 
-    def _after(self, delay_s: float, function: Callable[[], None]) -> None:
+    def _schedule(self, delay_s: float, function: Callable[[], None]) -> None:
         self._cancel()
         self._timer = self._runtime.call_at(self._runtime.now() + delay_s, function)
 

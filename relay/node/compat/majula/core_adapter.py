@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LOOKED_AT_MAX: Final = 16
+SCAN_FACTOR: Final = 16
 """Limits the cost of finding the topics and functions to announce to other Majula nodes.
 
-That search runs every second. It examines at most ``LOOKED_AT_MAX * majula.topics_max`` channels, and the same number
+That search runs every second. It examines at most ``SCAN_FACTOR * majula.topics_max`` channels, and the same number
 of procedures.
 """
 
@@ -97,8 +97,8 @@ class CoreAdapter:
         """Return the functions to announce: the node's handlers and the procedures of relay's clients."""
         realm = self._hub.realms.get(self._options.realm)
         provided = (
-            each.name for each in self._some(realm.procedures.values() if realm else ())
-            if not each.pattern and _any_own(provider.session for provider in each.providers)
+            each.name for each in self._limit_scan(realm.procedures.values() if realm else ())
+            if not each.pattern and _any_native(provider.session for provider in each.providers)
         )  # fmt: skip
         known = chain(self._hub.local, provided)
         allowed = (each for each in known if is_allowed(self._permissions, "call", "procedure", each))
@@ -108,16 +108,16 @@ class CoreAdapter:
         realm = self._hub.realms.get(self._options.realm)
         if realm is None:
             return
-        for channel in self._some(realm.channels.values()):
+        for channel in self._limit_scan(realm.channels.values()):
             if channel.pattern or not is_allowed(self._permissions, "publish", "channel", channel.name):
                 continue
-            if _any_own(channel.members) or realm.patterns.match(channel.name):
+            if _any_native(channel.members) or realm.patterns.match(channel.name):
                 topic = names.topic_of(channel.name)
                 if topic is not None:
                     yield topic
 
-    def _some(self, found: Iterable[T]) -> Iterator[T]:
-        return islice(found, LOOKED_AT_MAX * self._options.topics_max)
+    def _limit_scan(self, found: Iterable[T]) -> Iterator[T]:
+        return islice(found, SCAN_FACTOR * self._options.topics_max)
 
     def _first(self, found: Iterable[T], what: str) -> Collection[T]:
         limit = self._options.topics_max
@@ -130,6 +130,6 @@ class CoreAdapter:
         return first
 
 
-def _any_own(sessions: Iterable[Session]) -> bool:
+def _any_native(sessions: Iterable[Session]) -> bool:
     """Return whether any session belongs to a relay client rather than a Majula node."""
     return any(names.node_of(each.user) is None for each in sessions)

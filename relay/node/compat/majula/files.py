@@ -33,8 +33,8 @@ class _File:
 
     def __init__(self, writing: bool) -> None:
         self.arrived: DeferredQueue[bytes | str] = DeferredQueue()
-        self.room: Deferred[None] | None = None
-        self.over = False
+        self.write_waiter: Deferred[None] | None = None
+        self.finished = False
         self.stub: Stub
         self._writing = writing
 
@@ -45,14 +45,14 @@ class _File:
             self.arrived.put(data)
 
     def writable(self, yes: bool) -> None:
-        """Set ``room`` to a Deferred while the stream is full, and fire it when the stream drains."""
-        room, self.room = self.room, None if yes else Deferred()
+        """Set ``write_waiter`` to a Deferred while the stream is full, and fire it when the stream drains."""
+        room, self.write_waiter = self.write_waiter, None if yes else Deferred()
         if room is not None:
             room.callback(None)
 
     def closed(self, why: str) -> None:
         """Wake the coroutine, whether it is waiting to read or to write."""
-        self.over = True
+        self.finished = True
         self.arrived.put(why)
         self.writable(True)
 
@@ -65,17 +65,17 @@ class SharedFolder:
         self._path = Path(options.folder).absolute()
         self._streams = streams
         self._in_thread = in_thread
-        self._used = 0
+        self._used_bytes = 0
         self._writing = 0
 
-    def tidy(self) -> None:
+    def prepare(self) -> None:
         """Create the directory and delete partial files left by a crash. May raise ``OSError``."""
         if self._options.write:
             self._path.mkdir(parents=True, exist_ok=True)
             for each in self._path.glob(PARTS):
                 each.unlink()
 
-    async def carry(self, node: str, peer: str, filename: str, mode: str, made: Callable[[Stub], None]) -> None:
+    async def serve(self, node: str, peer: str, filename: str, mode: str, made: Callable[[Stub], None]) -> None:
         """Serve a file transfer that ``node`` requested.
 
         A stub is Majula's term for one end of a stream. ``peer`` is the stub on the requesting node.
@@ -96,29 +96,29 @@ class SharedFolder:
         end = _File(mode == "w")
         stub = end.stub = self._streams.accept(node, peer, end)
         try:
-            await (self._take if mode == "w" else self._send)(self._path / name, end, made)
+            await (self._receive if mode == "w" else self._send)(self._path / name, end, made)
         except OSError as error:
             raise errors.Unavailable(f"{name}: {error.strerror}") from None
         finally:
-            if not end.over:
+            if not end.finished:
                 stub.reset("the transfer has failed")
 
     async def start(
         self, filename: str, writing: bool, connect: Callable[[StreamEndpoint], Stub], made: Callable[[Stub], None]
     ) -> None:
-        """Check the local file name, then transfer the file over a stream opened by ``connect``. See ``carry``."""
+        """Check the local file name, then transfer the file over a stream opened by ``connect``. See ``serve``."""
         name = filename.removeprefix(f"{self._path}/")
         check_file_name(name)
         if writing and not self._options.write:
             raise errors.Denied("this node does not accept files (majula.files.write)")
         path, end = self._path / name, _File(writing)
         try:
-            await self._in_thread(self._look if writing else _readable, path)
+            await self._in_thread(self._check_destination if writing else _readable, path)
             stub = end.stub = connect(end)
             try:
-                await (self._take if writing else self._send)(path, end, made)
+                await (self._receive if writing else self._send)(path, end, made)
             finally:
-                if not end.over:
+                if not end.finished:
                     stub.reset("the transfer has failed")
         except OSError as error:
             raise errors.Unavailable(f"{name}: {error.strerror}") from None
@@ -126,20 +126,20 @@ class SharedFolder:
             raise errors.Unavailable(str(end.arrived.pending[0]) or "the other node has closed the stream early")
 
     async def _send(self, path: Path, end: _File, made: Callable[[Stub], None]) -> None:
-        with await self._in_thread(_plain, path) as file:
+        with await self._in_thread(_open_regular_file, path) as file:
             made(end.stub)
-            while not end.over and (data := await self._in_thread(file.read, READ_BYTES)):
+            while not end.finished and (data := await self._in_thread(file.read, READ_BYTES)):
                 end.stub.write(data)
-                if end.room is not None:
-                    await end.room
-        end.over = True
+                if end.write_waiter is not None:
+                    await end.write_waiter
+        end.finished = True
         end.stub.close()
 
-    async def _take(self, path: Path, end: _File, made: Callable[[Stub], None]) -> None:
+    async def _receive(self, path: Path, end: _File, made: Callable[[Stub], None]) -> None:
         part = self._path / PARTS.replace("*", end.stub.id.removeprefix("relay-"))
-        found = await self._in_thread(self._look, path)
+        found = await self._in_thread(self._check_destination, path)
         # While other transfers are running, the disk does not yet hold everything that has been counted.
-        self._used = max(self._used, found) if self._writing else found
+        self._used_bytes = max(self._used_bytes, found) if self._writing else found
         self._count(BLOCK_BYTES)
         self._writing += 1
         try:
@@ -151,18 +151,18 @@ class SharedFolder:
                     end.stub.resume()
                 if piece:
                     raise errors.Unavailable(f"{path.name} is not complete: {piece}")
-                await self._in_thread(_keep, file, part, path)
+                await self._in_thread(_commit_file, file, part, path)
         finally:
             self._writing -= 1
             await self._in_thread(part.unlink, True)
 
     def _count(self, size: int) -> None:
         limit = self._options.bytes_max
-        if self._used + size > limit:
+        if self._used_bytes + size > limit:
             raise errors.Full(f"the folder's limit of {limit} bytes is reached (majula.files.bytes_max)")
-        self._used += size
+        self._used_bytes += size
 
-    def _look(self, path: Path) -> int:
+    def _check_destination(self, path: Path) -> int:
         """Return the total size of the directory's files. Raise ``Conflict`` if ``path`` exists."""
         if os.path.lexists(path):
             raise errors.Conflict(f"{path.name} already exists and will not be replaced")
@@ -170,7 +170,7 @@ class SharedFolder:
         return sum(BLOCK_BYTES + each.lstat().st_size for each in self._path.iterdir() if not each.match(PARTS))
 
 
-def _plain(path: Path) -> BinaryIO:
+def _open_regular_file(path: Path) -> BinaryIO:
     """Open a regular file for reading. Raise ``Denied`` for a directory, pipe or device."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
@@ -181,10 +181,10 @@ def _plain(path: Path) -> BinaryIO:
 
 def _readable(path: Path) -> None:
     """Check that ``path`` is a readable regular file."""
-    _plain(path).close()
+    _open_regular_file(path).close()
 
 
-def _keep(file: BinaryIO, part: Path, path: Path) -> None:
+def _commit_file(file: BinaryIO, part: Path, path: Path) -> None:
     """Sync the file and give it its final name.
 
     This uses a hard link rather than a rename, so that it fails if the name already exists.

@@ -30,7 +30,7 @@ _Text = Annotated[str, msgspec.Meta(max_length=4096)]
 """A string limited to the length of a path, because it may be logged."""
 
 
-class _Wanted(msgspec.Struct):
+class _StreamParams(msgspec.Struct):
     """The parameters of all stream functions."""
 
     stub_id: StubId
@@ -54,16 +54,16 @@ class InboundStreams:
 
         On failure, the result has an ``error`` key.
         """
-        self.keep(self._answer(node, function, params, answer), function)
+        self.track(self._respond(node, function, params, answer), function)
 
-    def keep(self, work: Coroutine[Any, Any, None], function: str) -> None:
+    def track(self, work: Coroutine[Any, Any, None], function: str) -> None:
         """Start ``work`` and track it in ``running`` until it finishes. ``function`` names it in the log."""
         running = Deferred.fromCoroutine(work)
         self.running.add(running)
         running.addErrback(lambda failure: log.failure("majula: {function} failed", failure, function=function))
         running.addCallback(lambda _: self.running.discard(running))
 
-    async def _answer(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
+    async def _respond(self, node: str, function: str, params: bytes, answer: Callable[[bytes], None]) -> None:
         opened: list[Stub] = []
 
         def made(stub: Stub) -> None:
@@ -82,7 +82,7 @@ class InboundStreams:
     async def _open(self, node: str, function: str, params: bytes, made: Callable[[Stub], None]) -> None:
         if function not in (CONNECT, CONNECT_TO, OPEN_FILE, CLOSE_FILE):
             raise errors.NotFound(NOT_FOUND)
-        wanted, limit = parameters(params, _Wanted), self._network.options.streams_max
+        wanted, limit = parameters(params, _StreamParams), self._network.options.streams_max
         if not wanted.stub_id:
             raise errors.BadBody("Params: stub_id is empty")
         if function == CLOSE_FILE:
@@ -101,4 +101,4 @@ class InboundStreams:
         elif self._folder is None:
             raise errors.Denied("this node does not share files (majula.files)")
         else:
-            await self._folder.carry(node, wanted.stub_id, wanted.filename, wanted.mode, made)
+            await self._folder.serve(node, wanted.stub_id, wanted.filename, wanted.mode, made)

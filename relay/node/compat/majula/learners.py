@@ -88,7 +88,7 @@ class Learners:
         """Delete the copy, and ask the leader to stop sending the log."""
         self.joined.pop(group, None)
         self._network.replicas.pop(group, None)
-        await self._at_leader(group, "removeLearner")
+        await self._call_leader(group, "removeLearner")
 
     async def execute(self, action: str, group: str, key: str, value: object) -> Args:
         """Run ``get``, ``put`` or ``delete`` in a joined group.
@@ -120,7 +120,7 @@ class Learners:
                 del self.joined[group]
                 self._abandon(group, replica.leader)
             elif replica.lag_s % (int(self._options.idle_timeout_s) + 1) == 0 and group not in self._joining:
-                self._spawn(self._join_again(group, replica), "joining a Raft group")
+                self._spawn(self._rejoin(group, replica), "joining a Raft group")
         for group in self._joining:
             if group in self._network.replicas and self._network.replicas[group] is not self.joined.get(group):
                 self._network.replicas[group].tick()
@@ -131,7 +131,7 @@ class Learners:
         for group, replica in list(self._network.replicas.items()):
             self._abandon(group, replica.leader)
 
-    async def _join_again(self, group: str, stale: Replica) -> None:
+    async def _rejoin(self, group: str, stale: Replica) -> None:
         try:
             replica = await self._synchronize(group, True)
         except errors.RelayError as error:
@@ -147,12 +147,12 @@ class Learners:
     async def _synchronize(self, group: str, fast: bool) -> Replica:
         self._joining.add(group)
         try:
-            snapshot = (await self._at_leader(group, "getStateSnapshot"))[1].snapshot if fast else None
+            snapshot = (await self._call_leader(group, "getStateSnapshot"))[1].snapshot if fast else None
             if snapshot is None:
-                leader, _ = await self._at_leader(group, "addLearner")
+                leader, _ = await self._call_leader(group, "addLearner")
             else:
                 position = {"snapshot_index": snapshot.last_applied, "snapshot_term": snapshot.term}
-                leader, _ = await self._at_leader(group, "addLearnerWithSnapshot", **position)
+                leader, _ = await self._call_leader(group, "addLearnerWithSnapshot", **position)
             return await self._catch_up(group, leader, snapshot or _Snapshot())
         finally:
             self._joining.discard(group)
@@ -177,7 +177,7 @@ class Learners:
             ) from None
         return replica
 
-    async def _at_leader(self, group: str, function: str, **params: object) -> tuple[str, _Result]:
+    async def _call_leader(self, group: str, function: str, **params: object) -> tuple[str, _Result]:
         """Call the nodes that announce ``group`` until one accepts. Return that node and its result."""
         nodes = [node for node, member in self._network.members.items() if group in member.groups]
         if not nodes:

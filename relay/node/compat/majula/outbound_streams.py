@@ -34,7 +34,7 @@ class OutboundStreams:
     """
 
     def __init__(self, home: CoreAdapter, reactor: Any, wheel: TimerWheel) -> None:
-        self._home = home
+        self._adapter = home
         self._reactor = reactor
         self._wheel = wheel
         self._ports: dict[MajulaForward, IListeningPort] = {}
@@ -49,8 +49,8 @@ class OutboundStreams:
         """Open the forward's port unless it is already open."""
         if forward in self._ports:
             return
-        self._check_room(len(self._ports) - len(self._home.network.options.forwards))
-        place, factory = host_and_port(forward.listen), PortForwarder(self._home.network, self._wheel, forward)
+        self._check_capacity(len(self._ports) - len(self._adapter.network.options.forwards))
+        place, factory = host_and_port(forward.listen), PortForwarder(self._adapter.network, self._wheel, forward)
         assert place is not None
         try:
             self._ports[forward] = self._reactor.listenTCP(place[1], factory, interface=place[0])
@@ -74,29 +74,29 @@ class OutboundStreams:
         if path == "frp/register":
             forward = _forward(args)
             key = str(args.get("code") or forward.listen)
-            self._check_room(len(self._registered) - (key in self._registered))
+            self._check_capacity(len(self._registered) - (key in self._registered))
             self._registered[key] = forward
         elif path == "frp/start":
-            self.listen(self._known(args))
+            self.listen(self._find_forward(args))
         else:
             self.listen(_forward(args))
         result = {key: args.get(key) for key in ("local_addr", "remote_node", "remote_addr")}
         return {"status": "ok", "message": "Dynamic FRP listener started", **result}
 
-    def _known(self, args: Args) -> MajulaForward:
+    def _find_forward(self, args: Args) -> MajulaForward:
         for key, forward in self._registered.items():
             if key == args.get("code") or args.get("local_addr") in (forward.listen, forward.listen.removeprefix(ALL)):
                 return forward
         raise errors.NotFound("no tunnel is registered with this code or local_addr; send REGISTER_FRP first")
 
-    def _check_room(self, count: int) -> None:
-        limit = self._home.network.options.started_max
+    def _check_capacity(self, count: int) -> None:
+        limit = self._adapter.network.options.started_max
         if count >= limit:
             raise errors.LimitExceeded(f"the API can start at most {limit} tunnels (majula.started_max)")
 
     async def _transfer(self, node: str, local: str, remote: str, mode: str) -> None:
         """Start a transfer and return once the local file is open. Later failures are logged."""
-        folder, network = self._home.folder, self._home.network
+        folder, network = self._adapter.folder, self._adapter.network
         if folder is None:
             raise errors.Denied("this node does not share files (majula.files)")
         if node not in network.members:
@@ -119,7 +119,7 @@ class OutboundStreams:
                     return
                 log.warn("majula: the transfer of {name!r} has failed: {error}", name=local, error=str(error))
 
-        self._home.openings.keep(run(), OPEN_FILE)
+        self._adapter.openings.track(run(), OPEN_FILE)
         await begun
 
 

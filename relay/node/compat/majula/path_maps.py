@@ -73,7 +73,7 @@ class PathMaps:
     def execute(self, action: str, args: Args) -> object:
         """Run ``start``, ``stop`` or ``list``, and return Majula's response. Raises ``RelayError``."""
         if action == "list":
-            return [_described(key, each) for key, each in self._maps.items()] or None
+            return [_describe(key, each) for key, each in self._maps.items()] or None
         if action not in ("start", "stop"):
             raise errors.BadBody("invalid action; use /majula/map/start, /majula/map/stop or /majula/map/list")
         node, url = texts(args, "remote_node", "url")
@@ -122,7 +122,9 @@ class PathMaps:
             return None
         query = dict(reversed(parse_qsl(head.query, keep_blank_values=True)))
         for (prefix, conditions), each in self._maps.items():
-            if path.startswith(prefix + "/") and all(_holds(value, query.get(name, "")) for name, value in conditions):
+            if path.startswith(prefix + "/") and all(
+                _value_matches(value, query.get(name, "")) for name, value in conditions
+            ):
                 return each
         return None
 
@@ -160,10 +162,10 @@ def _text(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _holds(wanted: str, actual: str) -> bool:
+def _value_matches(wanted: str, actual: str) -> bool:
     return actual != wanted[1:] if wanted.startswith("~") else wanted in ("", actual)
 
 
-def _described(key: Key, found: _Map) -> Args:
+def _describe(key: Key, found: _Map) -> Args:
     fields = {"schema": found.scheme, "host_addr": found.address, "mapped_addr": found.path, "args": dict(key[1])}
     return {name: value for name, value in fields.items() if value}

@@ -64,11 +64,11 @@ class MajulaService(NodeService):
         self._listener_context = self._context(listener)
         self._threads = ThreadPool(0, THREADS_MAX, "relay-majula")
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
-        self._home = CoreAdapter(options, core.hub, self._listener_context, self._tunnel, in_thread)
-        self.network = self._home.network
-        self.starts = OutboundStreams(self._home, node.reactor, core.hub.wheel)
+        self._adapter = CoreAdapter(options, core.hub, self._listener_context, self._tunnel, in_thread)
+        self.network = self._adapter.network
+        self.starts = OutboundStreams(self._adapter, node.reactor, core.hub.wheel)
         self._requester = RouterRequester(core.hub)
-        self._caller = Caller(who="the Majula node", realm=options.realm)
+        self._caller = Caller(name="the Majula node", realm=options.realm)
         self.learners = Learners(self.network, node.reactor, self._pull, _spawn)
         self.maps: PathMaps | None = None
         tls = options.tls
@@ -110,8 +110,8 @@ class MajulaService(NodeService):
         super().startService()
         self._threads.start()
         try:
-            if self._home.folder is not None:
-                self._home.folder.tidy()
+            if self._adapter.folder is not None:
+                self._adapter.folder.prepare()
         except OSError as error:
             raise ConfigError(f"majula.files.folder: {error.filename}: {error.strerror}") from None
         for index, forward in enumerate(self.network.options.forwards):
@@ -155,7 +155,7 @@ class MajulaService(NodeService):
         """Drain, then wait for pending disk I/O."""
         super().stopService()
         self.drain()
-        return DeferredList(list(self._home.openings.running)).addCallback(lambda _: self._threads.stop())
+        return DeferredList(list(self._adapter.openings.running)).addCallback(lambda _: self._threads.stop())
 
     def _context(self, listener: Listener) -> ListenerContext:
         node = self._node
@@ -168,11 +168,11 @@ class MajulaService(NodeService):
         return context
 
     async def _pull(self, message: Message) -> Message:
-        found = self._requester.ask(self._caller, self._node[CoreService].router.procedures.pull, message)
+        found = self._requester.request(self._caller, self._node[CoreService].router.procedures.pull, message)
         return found if isinstance(found, Message) else await found
 
     def _tunnel(self, name: str) -> TunnelEndpoint | None:
-        made = self._node[TunnelService].made
+        made = self._node[TunnelService].runtime
         return None if made is None else made.registry.names.get(name)
 
 

@@ -147,11 +147,11 @@ class SignaledLinks:
         self._stopped = False
         self._connection: _Connection | None = None
         self._registered = False
-        self._heard_s = self._beat_s = 0.0
+        self._last_received_s = self._last_heartbeat_s = 0.0
         self._pending: dict[str | int, defer.Deferred[SignalingData]] = {}
         self._dialers: dict[str, tuple[PeerDialer, str]] = {}
         """The most recent link to each node, and the address that it leads to."""
-        self._wanted = dict.fromkeys(options.peers, 0.0)
+        self._next_attempt_s = dict.fromkeys(options.peers, 0.0)
         """The nodes to which relay keeps a link. Each value is the earliest time for the next link request."""
 
     def start(self) -> None:
@@ -165,7 +165,7 @@ class SignaledLinks:
     def stop(self) -> None:
         """Disconnect from the server and stop accepting links. Open links are left for the core to close."""
         self._stopped, self._attempt_s = True, inf
-        self._wanted.clear()
+        self._next_attempt_s.clear()
         for dialer, _ in self._dialers.values():
             dialer.stop()
         self._port.stopListening()
@@ -182,8 +182,10 @@ class SignaledLinks:
         if not is_node(node) or node == self._node:
             raise errors.BadBody("target_node_id must be the id of another node")
         limit = self._network.options.started_max
-        requested = len(self._wanted) - len(self._options.peers) + len(self._pending)
-        if len(self._pending) >= limit + len(self._options.peers) or (node not in self._wanted and requested >= limit):
+        requested = len(self._next_attempt_s) - len(self._options.peers) + len(self._pending)
+        if len(self._pending) >= limit + len(self._options.peers) or (
+            node not in self._next_attempt_s and requested >= limit
+        ):
             raise errors.LimitExceeded(f"the API can request at most {limit} links (majula.started_max)")
         if not self._is_dialled(node):
             address = await self._request(node)
@@ -191,7 +193,7 @@ class SignaledLinks:
                 timeout_s = self._network.options.idle_timeout_s
                 dialer = PeerDialer(self._context, self._runtime, f"kcp://{address}", timeout_s, redials=False)
                 self._dialers[node] = dialer, address
-                self._wanted[node] = self._runtime.now() + self._options.reconnect_s
+                self._next_attempt_s[node] = self._runtime.now() + self._options.reconnect_s
                 dialer.dial()
         return self._dialers[node][1]
 
@@ -216,15 +218,15 @@ class SignaledLinks:
             return
         if self._port.age_s >= PROBE_S:
             self._port.probe(self._node)
-        if now_s - self._heard_s > 2 * options.heartbeat_s:
+        if now_s - self._last_received_s > 2 * options.heartbeat_s:
             self._connection.transport.abortConnection()
             return
-        if now_s - self._beat_s >= options.heartbeat_s:
-            self._beat_s = now_s
+        if now_s - self._last_heartbeat_s >= options.heartbeat_s:
+            self._last_heartbeat_s = now_s
             self._send(messages.heartbeat(self._node, self._context.wall()))
-        for node, due_s in list(self._wanted.items()):
+        for node, due_s in list(self._next_attempt_s.items()):
             if self._registered and now_s >= due_s and node not in self._network.neighbours.newest:
-                self._wanted[node] = now_s + options.reconnect_s
+                self._next_attempt_s[node] = now_s + options.reconnect_s
                 self.connect_soon(node)
 
     # --- for the connection -----------------------------------------------------------------------------------------
@@ -235,7 +237,7 @@ class SignaledLinks:
 
     def received(self, payload: bytes) -> None:
         """Handle a message from the server."""
-        self._heard_s = self._runtime.now()
+        self._last_received_s = self._runtime.now()
         try:
             type_, data = messages.read(payload)
         except errors.RemoteProtocolError as error:
@@ -267,7 +269,7 @@ class SignaledLinks:
     def _connect_to_server(self) -> None:
         def connected(connection: _Connection) -> None:
             self._connection = connection
-            self._heard_s = self._beat_s = self._runtime.now()
+            self._last_received_s = self._last_heartbeat_s = self._runtime.now()
 
         def failed(failure: Failure) -> None:
             self.lost(failure.getErrorMessage())

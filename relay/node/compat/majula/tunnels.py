@@ -48,8 +48,8 @@ class StreamSocket(protocol.Protocol):
     ) -> None:
         self._network = network
         self._wheel = wheel
-        self._made = made
-        self._why: str | None = None
+        self._on_open = made
+        self._close_reason: str | None = None
         self._deadline: TimerCall | None = None
         self.stub = make(self)
         self.stub.pause()
@@ -66,9 +66,9 @@ class StreamSocket(protocol.Protocol):
 
     def closed(self, why: str) -> None:
         """Close the connection, or reset it if the stream failed."""
-        if why and self._why is None:
+        if why and self._close_reason is None:
             self._network.host.setting.warn("majula stream", f"majula: a tunnel connection has ended: {why}")
-        self._why = why
+        self._close_reason = why
         if self.transport is None:
             return
         if why:
@@ -82,11 +82,11 @@ class StreamSocket(protocol.Protocol):
     # --- IProtocol, IPushProducer -----------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        if self._why is not None:
-            self.closed(self._why)
+        if self._close_reason is not None:
+            self.closed(self._close_reason)
             return
         self.transport.registerProducer(self, True)
-        self._made(self.stub)
+        self._on_open(self.stub)
         self.stub.resume()
 
     def dataReceived(self, data: bytes) -> None:
@@ -134,7 +134,7 @@ class TargetConnector:
         socket = StreamSocket(network, self._wheel, lambda end: network.streams.accept(node, peer, end), made)
         try:
             if target.address.startswith(TUNNEL):
-                self._through(target.address.removeprefix(TUNNEL), socket)
+                self._connect_via_tunnel(target.address.removeprefix(TUNNEL), socket)
             else:
                 await self._dial(target.address, socket)
         except errors.RelayError as error:
@@ -152,17 +152,17 @@ class TargetConnector:
         except (ConnectError, ConnectingCancelledError, CancelledError, DNSLookupError) as error:
             raise errors.Unavailable(f"{address}: {error}") from None
 
-    def _through(self, wanted: str, socket: StreamSocket) -> None:
+    def _connect_via_tunnel(self, wanted: str, socket: StreamSocket) -> None:
         from relay.nat.tunnels.http_ingress import tunnel_transport
 
         name = self._tunnel(wanted)
         if name is None or name.owner[0] != self._network.options.realm or name.request.kind == "udp":
             raise errors.NotFound(f"there is no tunnel {wanted!r} for TCP or HTTP")
         client = HttpPeer(None, UNKNOWN_HOST)
-        transport = tunnel_transport(name.choose(UNKNOWN_HOST), socket, client, self._soon)
+        transport = tunnel_transport(name.choose(UNKNOWN_HOST), socket, client, self._call_soon)
         socket.makeConnection(transport)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
-    def _soon(self, function: Callable[[], object]) -> None:
+    def _call_soon(self, function: Callable[[], object]) -> None:
         self._reactor.callLater(0, function)
 
 

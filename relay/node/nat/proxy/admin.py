@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.handlers.bodies import whole
+from relay.admin.handlers.bodies import floats_to_ints
 from relay.admin.schema import proxy as table
 from relay.config.loader.error_messages import nearest
 from relay.config.loader.load import read_part
@@ -30,7 +30,7 @@ class ProxyOperations:
     """Implements the ``proxy.…`` admin operations."""
 
     def __init__(self, dispatcher: AdminDispatcher, running: Callable[[], ProxyRuntime]) -> None:
-        self._running = running
+        self._get_runtime = running
         dispatcher.register(table.SHOW_PROXY, self._show)
         dispatcher.register(table.GET_PROXY_TABLE, self._get)
         dispatcher.register(table.LIST_PROXY_VERSIONS, self._versions)
@@ -40,12 +40,12 @@ class ProxyOperations:
         dispatcher.register(table.REMOVE_PROXY_BACKEND, self._remove)
         dispatcher.register(table.ROLL_BACK_PROXY, self._roll_back)
 
-    def _for(self, caller: Caller) -> ProxyRuntime:
+    def _runtime_for(self, caller: Caller) -> ProxyRuntime:
         caller.require_node_wide()
-        return self._running()
+        return self._get_runtime()
 
     def _show(self, wanted: table.ShowProxy, caller: Caller) -> table.ProxyShown:
-        running = self._for(caller)
+        running = self._runtime_for(caller)
         backends = tuple(
             table.ProxyBackend(
                 pool=pool.name, backend=each.target.name, state=each.state, weight=each.target.weight,
@@ -61,17 +61,19 @@ class ProxyOperations:
         )  # fmt: skip
 
     def _get(self, wanted: table.GetProxyTable, caller: Caller) -> table.ProxyTable:
-        versions = self._for(caller).versions
+        versions = self._runtime_for(caller).versions
         found = versions.get(wanted.version) if wanted.version else versions.newest
         return table.ProxyTable(version=found.number, table=msgspec.json.decode(msgspec.json.encode(found.table)))
 
     def _versions(self, wanted: table.ShowProxy, caller: Caller) -> table.ProxyVersions:
-        return table.ProxyVersions(versions=tuple(map(_shown, reversed(self._for(caller).versions.saved.versions))))
+        return table.ProxyVersions(
+            versions=tuple(map(_describe_version, reversed(self._runtime_for(caller).versions.saved.versions)))
+        )
 
     async def _set(self, wanted: table.SetProxyTable, caller: Caller) -> table.ProxyVersion:
-        running = self._for(caller)
+        running = self._runtime_for(caller)
         try:
-            new = read_part(whole(wanted.table), "table", "{routes: [...], pools: [...]}", "proxy").proxy
+            new = read_part(floats_to_ints(wanted.table), "table", "{routes: [...], pools: [...]}", "proxy").proxy
         except errors.BadBody as error:
             raise errors.Conflict(str(error)) from None
         found = Table(routes=new.routes, pools=new.pools)
@@ -82,8 +84,8 @@ class ProxyOperations:
             raise errors.Conflict(f"version {newest.number} of the table is active, not {wanted.if_version}")
         if wanted.check:
             running.check(found)
-            return _shown(newest)
-        return _shown(await running.change(found, caller.who, "set"))
+            return _describe_version(newest)
+        return _describe_version(await running.change(found, caller.name, "set"))
 
     async def _add(self, wanted: table.AddProxyBackend, caller: Caller) -> table.ProxyVersion:
         def add(backends: Backends) -> None:
@@ -93,26 +95,26 @@ class ProxyOperations:
 
     async def _drain(self, wanted: table.NameProxyBackend, caller: Caller) -> table.ProxyVersion:
         def drain(backends: Backends) -> None:
-            backends[wanted.backend] = replace(_named(backends, wanted), draining=True)
+            backends[wanted.backend] = replace(_find_backend(backends, wanted), draining=True)
 
         return await self._edit(wanted, caller, "drain", drain)
 
     async def _remove(self, wanted: table.NameProxyBackend, caller: Caller) -> table.ProxyVersion:
         def remove(backends: Backends) -> None:
-            del backends[_named(backends, wanted).address]
+            del backends[_find_backend(backends, wanted).address]
 
         return await self._edit(wanted, caller, "remove", remove)
 
     async def _roll_back(self, wanted: table.RollBackProxy, caller: Caller) -> table.ProxyVersion:
-        running = self._for(caller)
+        running = self._runtime_for(caller)
         old = running.versions.get(wanted.version)
-        return _shown(await running.change(old.table, caller.who, f"back to version {old.number}"))
+        return _describe_version(await running.change(old.table, caller.name, f"back to version {old.number}"))
 
     async def _edit(
         self, wanted: table.AddProxyBackend | table.NameProxyBackend, caller: Caller, verb: str,
         edit: Callable[[Backends], None],
     ) -> table.ProxyVersion:  # fmt: skip
-        running = self._for(caller)
+        running = self._runtime_for(caller)
         old = running.proxy.table
         pools = {each.name: each for each in old.pools}
         if wanted.pool not in pools:
@@ -121,15 +123,15 @@ class ProxyOperations:
         edit(backends)
         pools[wanted.pool] = replace(pools[wanted.pool], backends=tuple(backends.values()))
         new = replace(old, pools=tuple(pools.values()))
-        return _shown(await running.change(new, caller.who, f"{verb} {wanted.backend} of {wanted.pool}"))
+        return _describe_version(await running.change(new, caller.name, f"{verb} {wanted.backend} of {wanted.pool}"))
 
 
-def _named(backends: Backends, wanted: table.NameProxyBackend) -> Backend:
+def _find_backend(backends: Backends, wanted: table.NameProxyBackend) -> Backend:
     if wanted.backend not in backends:
         hint = nearest(wanted.backend, backends)
         raise errors.NotFound(f"pool {wanted.pool} has no backend {wanted.backend!r}{hint}")
     return backends[wanted.backend]
 
 
-def _shown(version: Version) -> table.ProxyVersion:
+def _describe_version(version: Version) -> table.ProxyVersion:
     return table.ProxyVersion(version=version.number, time=int(version.time * 1000), by=version.by, what=version.what)

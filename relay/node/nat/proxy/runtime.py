@@ -44,7 +44,7 @@ POLL_S: Final = 0.05
 """How often a draining node checks whether the proxy's requests have finished."""
 PROBLEMS_MAX: Final = 10
 """The most problems to report in one error about a routing table."""
-CALLER: Final = Caller(who="the proxy")
+CALLER: Final = Caller(name="the proxy")
 
 
 class ProxyListener:
@@ -53,23 +53,23 @@ class ProxyListener:
     def __init__(self, proxy: Proxy, listener_context: ListenerContext, contexts: TlsContexts | None) -> None:
         self.listener_context = listener_context
         self.contexts = contexts
-        self._front = ProxyFrontend(proxy, lambda: listener_context.locality, self._admits, self._refused)
+        self._frontend = ProxyFrontend(proxy, lambda: listener_context.locality, self._admits, self._refused)
         self.configure()
 
     def configure(self) -> None:
         """Apply the listener's current HTTP limits."""
         http = self.listener_context.listener.http
-        self._front.options = HttpOptions(http.request_bytes_max, http.idle_timeout_s)
+        self._frontend.options = HttpOptions(http.request_bytes_max, http.idle_timeout_s)
 
     def stop(self) -> None:
         """Start closing connections as their requests finish."""
-        self._front.closing = True
+        self._frontend.closing = True
 
     def serve(self, arrival: PendingConnection) -> HttpConnection:
         """Create the protocol for a new connection."""
         listener_context = self.listener_context
         client = HttpPeer(arrival.remote, arrival.host, arrival.secure, listener_context.name, arrival.certificate)
-        return self._front.connection(client, lambda: listener_context.leave(arrival.host))
+        return self._frontend.connection(client, lambda: listener_context.leave(arrival.host))
 
     def _admits(self, address: str) -> bool:
         return not self.listener_context.gate.admit(address, self.listener_context.name)
@@ -94,15 +94,15 @@ class ProxyRuntime:
         self._core = core = node[CoreService]
         self._requester = RouterRequester(core.hub)
         self._acceptors: dict[str, ProxyListener] = {}
-        self._orders = AcmeRunner(node.reactor, self._covered, self._reload_certificates)
+        self._orders = AcmeRunner(node.reactor, self._has_certificate, self._reload_certificates)
         self.proxy = Proxy(config.proxy, node.reactor, core.hub.wheel, self._opener, pass_on, self._https_port)
         self.versions = TableHistory(folder / "tables.json" if node.owns_data else None)
         self.driver: ExternalProxyDriver | None = None
         if node.config.proxy.driver != "builtin" and node.owns_data:
             kind = Nginx if node.config.proxy.driver == "nginx" else HAProxy
-            self.driver = kind(node.reactor, self.proxy, folder, self._own_address)
+            self.driver = kind(node.reactor, self.proxy, folder, self._local_address)
 
-    def door(self, listener_context: ListenerContext, contexts: TlsContexts | None) -> ProxyListener:
+    def create_acceptor(self, listener_context: ListenerContext, contexts: TlsContexts | None) -> ProxyListener:
         """Create and register the acceptor for a ``proxy`` listener."""
         acceptor = self._acceptors[listener_context.name] = ProxyListener(self.proxy, listener_context, contexts)
         return acceptor
@@ -110,7 +110,7 @@ class ProxyRuntime:
     def start(self) -> None:
         """Activate the newest routing table and start the driver. May raise ``ConfigError``."""
         if self._node.owns_data:
-            self._take_file(self._config)
+            self._import_configured_table(self._config)
             try:
                 self.check(self.versions.newest.table)  # the limits or driver may have changed since it was saved
             except errors.Conflict as error:
@@ -123,7 +123,7 @@ class ProxyRuntime:
         """Apply the new options and any new routing table. May raise ``ConfigError``."""
         self._config = config
         if self._node.owns_data:
-            self._take_file(config)
+            self._import_configured_table(config)
         self.proxy.options = config.proxy
         if self._node.owns_data:
             self.proxy.use(self.versions.newest.table)
@@ -178,7 +178,7 @@ class ProxyRuntime:
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
-    def _take_file(self, config: Config) -> None:
+    def _import_configured_table(self, config: Config) -> None:
         """Save the configuration's routing table as a new version if it has changed since it was last read."""
         table = Table(routes=config.proxy.routes, pools=config.proxy.pools)
         if table == self.versions.saved.configured:
@@ -219,7 +219,7 @@ class ProxyRuntime:
 
     async def _call(self, name: str, body: bytes) -> bytes:
         request = Message(kinds.PULL, name, body, kinds.JSON, 0, SEQ)
-        found = self._requester.ask(CALLER, self._core.router.procedures.pull, request)
+        found = self._requester.request(CALLER, self._core.router.procedures.pull, request)
         return self._core.hub.for_handler(found if isinstance(found, Message) else await found).body
 
     def _listeners(self) -> Iterator[Listener]:
@@ -229,7 +229,7 @@ class ProxyRuntime:
         ports = [endpoint(each.address).options.get("port", "443") for each in self._listeners() if each.tls]
         return "" if not ports or "443" in ports else f":{ports[0]}"
 
-    def _own_address(self) -> str:
+    def _local_address(self) -> str:
         """Return the address at which an external proxy on this host can reach the built-in proxy.
 
         This is the address of the first suitable listener, or "" if there is none. A listener is suitable if it has
@@ -249,7 +249,7 @@ class ProxyRuntime:
             if acceptor.contexts is not None and self._core.listener_contexts.get(name) is acceptor.listener_context:
                 yield acceptor.contexts
 
-    def _covered(self, host: str) -> bool:
+    def _has_certificate(self, host: str) -> bool:
         return any(each.named.covers(host, time.time()) for each in self._contexts())
 
     def _reload_certificates(self) -> None:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from relay.nat.proxy.proxy import Proxy
     from relay.node.nat.proxy.runtime import ProxyRuntime
 
-FOLDER: Final = "proxy"
+DIRECTORY: Final = "proxy"
 """The proxy's subdirectory of the data directory."""
 
 
@@ -31,16 +31,16 @@ class ProxyService(NodeService):
     """Creates the proxy on demand and manages its lifecycle.
 
     Attributes:
-        made: The proxy's runtime, or None if it has not been created yet.
+        runtime: The proxy's runtime, or None if it has not been created yet.
     """
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
-        self._folder = Path(node.config.data).absolute() / FOLDER
-        self.made: ProxyRuntime | None = None
+        self._directory = Path(node.config.data).absolute() / DIRECTORY
+        self.runtime: ProxyRuntime | None = None
         self.collectors = (ProxyCollector(self),)
         ProxyOperations(node[CoreService].dispatcher, self.make)
-        if node.config.proxy != Options() or self._folder.exists():
+        if node.config.proxy != Options() or self._directory.exists():
             self.make()
 
     @property
@@ -50,40 +50,40 @@ class ProxyService(NodeService):
 
     def make(self, config: Config | None = None) -> ProxyRuntime:
         """Return the runtime, creating it if necessary. May raise ``ConfigError``."""
-        if self.made is None:
+        if self.runtime is None:
             from relay.node.nat.proxy.runtime import ProxyRuntime
 
-            self.made = ProxyRuntime(self._node, config or self._node.config, self._folder)
+            self.runtime = ProxyRuntime(self._node, config or self._node.config, self._directory)
             if self.running:
-                self.made.start()
-        return self.made
+                self.runtime.start()
+        return self.runtime
 
     def startService(self) -> None:
         """Activate the routing table."""
         super().startService()
-        if self.made is not None:
-            self.made.start()
+        if self.runtime is not None:
+            self.runtime.start()
 
     def stopService(self) -> Deferred[Any] | None:
         """Stop the health checks and any external proxy process."""
         super().stopService()
-        return None if self.made is None else Deferred.fromCoroutine(self.made.stop())
+        return None if self.runtime is None else Deferred.fromCoroutine(self.runtime.stop())
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new limits, and the file's routing table if it has changed."""
-        if self.made is not None:
-            self.made.reconfigure(config)
+        if self.runtime is not None:
+            self.runtime.reconfigure(config)
         elif config.proxy != Options():
             self.make(config)
 
     def tick(self, now_s: float) -> None:
         """Retry failed backends whose cooldown has passed, and close idle connections."""
-        if self.made is not None:
-            self.made.tick(now_s)
+        if self.runtime is not None:
+            self.runtime.tick(now_s)
 
     def drain(self) -> Deferred[None] | None:
         """Wait for in-flight requests to finish."""
-        return None if self.made is None else Deferred.fromCoroutine(self.made.drain())
+        return None if self.runtime is None else Deferred.fromCoroutine(self.runtime.drain())
 
 
 class ProxyCollector(Collector):
@@ -93,9 +93,9 @@ class ProxyCollector(Collector):
         self._service = proxy_service
 
     def collect(self) -> Iterator[Metric]:
-        if self._service.made is None:
+        if self._service.runtime is None:
             return
-        proxy = self._service.made.proxy
+        proxy = self._service.runtime.proxy
         answers = CounterMetricFamily("relay_proxy_answers", "Responses by status class.", labels=["pool", "status"])
         active = GaugeMetricFamily("relay_proxy_requests_active", "Active requests and WebSockets.", labels=["pool"])
         states = GaugeMetricFamily("relay_proxy_backends", "Backends by their state.", labels=["pool", "state"])

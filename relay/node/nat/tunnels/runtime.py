@@ -55,12 +55,12 @@ class TunnelRuntime:
         core.hooks.add(self.registry)
         core.provide(TunnelProcedures(self.registry))
 
-    def shown(self, realm: str) -> list[TunnelShown]:
+    def describe(self, realm: str) -> list[TunnelShown]:
         """Describe the tunnels of ``realm``, or of all realms if it is empty."""
         names = [each for _, each in sorted(self.registry.names.items()) if realm in ("", each.owner[0])]
-        return [_shown(tunnel) for name in names for tunnel in name.tunnels]
+        return [_describe_tunnel(tunnel) for name in names for tunnel in name.tunnels]
 
-    async def ask(self, wanted: OpenTunnel, realm: str) -> str:
+    async def request_tunnel(self, wanted: OpenTunnel, realm: str) -> str:
         """Ask the user's most recently connected client to open a tunnel.
 
         Return the tunnel's URL. May raise ``RelayError``.
@@ -84,7 +84,8 @@ class TunnelRuntime:
             self.registry.session_ended(session, "")
         until = reactor.seconds() + self._config().drain_s
         while reactor.seconds() < until and (
-            any(each.mux.streams and each.attached for each in carriers.values()) or any(map(_ends, self._connections))
+            any(each.mux.streams and each.attached for each in carriers.values())
+            or any(map(_has_timeout, self._connections))
         ):
             await deferLater(reactor, POLL_S)
         if carriers:
@@ -146,12 +147,12 @@ def _base(config: Config) -> str:
     return f"{scheme}://{{}}" if usual else f"{scheme}://{{}}:{port}"
 
 
-def _ends(connection: IngressConnection) -> bool:
+def _has_timeout(connection: IngressConnection) -> bool:
     """Return whether a timeout is pending on the connection, for example while it flushes its last bytes."""
     return connection.bucket is not None
 
 
-def _shown(tunnel: Tunnel) -> TunnelShown:
+def _describe_tunnel(tunnel: Tunnel) -> TunnelShown:
     name, carrier = tunnel.name, tunnel.mux_session
     return TunnelShown(
         tunnel=name.request.name, url=name.ingress.url, user=carrier.identity.user, target=tunnel.request.target,

@@ -30,13 +30,13 @@ OFF: Final = "this node has no tunnels; `tunnels: {}` in its configuration switc
 
 
 class TunnelService(NodeService):
-    """Manages the tunnel runtime. ``made`` is the runtime, or None until ``tunnels`` is first configured."""
+    """Manages the tunnel runtime. ``runtime`` is the runtime, or None until ``tunnels`` is first configured."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
-        self._on = False
-        self.made: TunnelRuntime | None = None
-        self.collectors = (TunnelCollector(lambda: [] if self.made is None else self.made.shown("")),)
+        self._enabled = False
+        self.runtime: TunnelRuntime | None = None
+        self.collectors = (TunnelCollector(lambda: [] if self.runtime is None else self.runtime.describe("")),)
         core = node[CoreService]
         core.hub.guards[PREFIX] = self._check_access
         core.dispatcher.register(table.LIST_TUNNELS, self._list)
@@ -54,21 +54,21 @@ class TunnelService(NodeService):
         Limits apply to future tunnels, and quotas apply to all tunnels. If the ``tunnels`` section was removed, all
         tunnels are closed.
         """
-        self._on = config.tunnels is not None
+        self._enabled = config.tunnels is not None
         if config.tunnels is None:
-            if self.made is not None:
-                self.made.end("tunnels were disabled on the node")
-        elif self.made is None:
+            if self.runtime is not None:
+                self.runtime.end("tunnels were disabled on the node")
+        elif self.runtime is None:
             from relay.node.nat.tunnels.runtime import TunnelRuntime
 
-            self.made = TunnelRuntime(self._node, config.tunnels)
+            self.runtime = TunnelRuntime(self._node, config.tunnels)
         else:
-            self.made.registry.accounts.reconfigure(config.tunnels, self._node.reactor.seconds())
+            self.runtime.registry.accounts.reconfigure(config.tunnels, self._node.reactor.seconds())
 
     def tick(self, now_s: float) -> None:
         """Send heartbeats, and drop tunnel connections that have been disconnected for too long."""
-        if self.made is not None:
-            self.made.registry.sweep(self._node[CoreService].hub.wall())
+        if self.runtime is not None:
+            self.runtime.registry.sweep(self._node[CoreService].hub.wall())
 
     def drain(self) -> Deferred[None] | None:
         """Give open streams up to ``drain_s`` seconds to finish.
@@ -76,40 +76,40 @@ class TunnelService(NodeService):
         The clients' sessions have already been disconnected. The streams still work, because they use separate tunnel
         connections.
         """
-        return None if self.made is None else Deferred.fromCoroutine(self.made.drain())
+        return None if self.runtime is None else Deferred.fromCoroutine(self.runtime.drain())
 
     def stopService(self) -> None:
         """Close the remaining tunnels."""
         super().stopService()
-        if self.made is not None:
-            self.made.end("the node has stopped")
+        if self.runtime is not None:
+            self.runtime.end("the node has stopped")
 
     def _check_access(self, session: Session, name: str) -> None:
         """Allow any session to call the tunnel procedures, provided that tunnels are enabled.
 
         Permissions are checked later, for each tunnel name.
         """
-        if not self._on:
+        if not self._enabled:
             raise errors.Unsupported(OFF)
 
     def _find(self, ticket: bytes) -> MuxTarget | None:
-        return None if self.made is None else self.made.registry.find_by_ticket(ticket)
+        return None if self.runtime is None else self.runtime.registry.find_by_ticket(ticket)
 
     def _list(self, wanted: table.ListTunnels, caller: Caller) -> table.TunnelsShown:
-        return table.TunnelsShown(tunnels=() if self.made is None else tuple(self.made.shown(caller.realm)))
+        return table.TunnelsShown(tunnels=() if self.runtime is None else tuple(self.runtime.describe(caller.realm)))
 
     async def _open(self, wanted: table.OpenTunnel, caller: Caller) -> table.TunnelOpened:
-        if self.made is None:
+        if self.runtime is None:
             raise errors.NotFound(OFF)
-        return table.TunnelOpened(url=await self.made.ask(wanted, caller.realm or "default"))
+        return table.TunnelOpened(url=await self.runtime.request_tunnel(wanted, caller.realm or "default"))
 
     def _close(self, wanted: table.CloseTunnel, caller: Caller) -> table.TunnelClosed:
-        name = None if self.made is None else self.made.registry.names.get(wanted.tunnel)
-        if self.made is None or name is None or caller.realm not in ("", name.owner[0]):
+        name = None if self.runtime is None else self.runtime.registry.names.get(wanted.tunnel)
+        if self.runtime is None or name is None or caller.realm not in ("", name.owner[0]):
             raise errors.NotFound(f"there is no tunnel {wanted.tunnel!r}")
         tunnels = list(name.tunnels)
         for tunnel in tunnels:
-            self.made.registry.close(tunnel, "an operator has closed it")
+            self.runtime.registry.close(tunnel, "an operator has closed it")
         return table.TunnelClosed(clients=len(tunnels))
 
 
@@ -117,11 +117,11 @@ class TunnelCollector(Collector):
     """Collects the metrics of open tunnels, by name."""
 
     def __init__(self, shown: Callable[[], list[table.TunnelShown]]) -> None:
-        self._shown = shown
+        self._describe = shown
 
     def collect(self) -> Iterator[Metric]:
         by_name: dict[str, list[table.TunnelShown]] = {}
-        for each in self._shown():
+        for each in self._describe():
             by_name.setdefault(each.tunnel, []).append(each)
         if not by_name:
             return

@@ -32,7 +32,7 @@ class TcpIngress(protocol.ServerFactory):
     """Listens on a tunnel's TCP port. The constructor raises ``OSError`` if the port is unavailable.
 
     Args:
-        visitors: The open connections of all TCP ingresses.
+        connections: The open connections of all TCP ingresses.
     """
 
     noisy = False
@@ -46,7 +46,7 @@ class TcpIngress(protocol.ServerFactory):
         config: Callable[[], Tunnels],
         visitors: set[IngressConnection],
     ) -> None:
-        self.visitors = visitors
+        self.connections = visitors
         self.name = name
         self.port = port
         self.url = f"tcp://{config().host}:{port}"
@@ -87,12 +87,12 @@ class IngressConnection(TimerEntry, protocol.Protocol):
 
     def __init__(self, door: TcpIngress, host: str, port: int) -> None:
         TimerEntry.__init__(self)
-        self._door = door
-        self._from = host, port
-        self._passage: MeteredStream | None = None
+        self._ingress = door
+        self._source = host, port
+        self._stream: MeteredStream | None = None
         self._header: bytes | None = None
         """The partial PROXY header, or None if no header is expected."""
-        self._counted = self._ending = self._eof = self._shut = False
+        self._counted = self._ending = self._eof = self._write_closed = False
 
     def expire(self) -> None:
         """Abort the connection, because the PROXY header or the final flush has timed out."""
@@ -114,12 +114,12 @@ class IngressConnection(TimerEntry, protocol.Protocol):
 
     def closed(self, why: str) -> None:
         """Close the connection after flushing it, or abort it if the stream failed."""
-        self._passage = None
+        self._stream = None
         if why:
             self.transport.abortConnection()
             return
-        self._door.wheel.add(self, CLOSE_S)
-        if self._shut or not self._ending:
+        self._ingress.wheel.add(self, CLOSE_S)
+        if self._write_closed or not self._ending:
             self.transport.unregisterProducer()
             self.transport.loseConnection()
 
@@ -129,17 +129,17 @@ class IngressConnection(TimerEntry, protocol.Protocol):
             (self.transport.resumeProducing if yes else self.transport.pauseProducing)()
 
     def _begin(self, host: str, port: int) -> None:
-        door, transport = self._door, self.transport
+        door, transport = self._ingress, self.transport
         if door.addresses.of(host) >= door.config().streams_per_address_max:
             door.name.refused += 1
             transport.abortConnection()
             return
         try:
-            self._passage = door.name.choose(host).open(self, host, port, host_of(transport.getHost()), door.port)
+            self._stream = door.name.choose(host).open(self, host, port, host_of(transport.getHost()), door.port)
         except RelayError:  # already counted, and TCP has no way to report the reason
             transport.abortConnection()
             return
-        self._from, self._counted = (host, port), True
+        self._source, self._counted = (host, port), True
         door.addresses.arrive(host)
         transport.registerProducer(self, True)
         if not getattr(transport, "nodelay", False):
@@ -150,61 +150,61 @@ class IngressConnection(TimerEntry, protocol.Protocol):
             info = proxy_protocol.parse(data)
         except RemoteProtocolError:
             self._header = None
-            self._door.name.refused += 1
+            self._ingress.name.refused += 1
             self.transport.abortConnection()
             return
         self._header = data if info is None else None
         if info is not None:
             self.cancel()
-            self._begin(*((info.host, info.port) if info.host else self._from))
+            self._begin(*((info.host, info.port) if info.host else self._source))
             self.dataReceived(data[info.size :])
 
     # --- IProtocol, IHalfCloseableProtocol --------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        self._door.visitors.add(self)
-        if self._door.config().proxy_protocol:
+        self._ingress.connections.add(self)
+        if self._ingress.config().proxy_protocol:
             self._header = b""
-            self._door.wheel.add(self, HEADER_S)
+            self._ingress.wheel.add(self, HEADER_S)
         else:
-            self._begin(*self._from)
+            self._begin(*self._source)
 
     def dataReceived(self, data: bytes) -> None:
-        if self._passage is not None:
-            self._passage.write(data)
+        if self._stream is not None:
+            self._stream.write(data)
         elif self._header is not None:
             self._read_header(self._header + data)
 
     def readConnectionLost(self) -> None:
         self._eof = True
-        if self._passage is not None:
-            self._passage.end()
+        if self._stream is not None:
+            self._stream.end()
         elif self._header is not None:
             self.transport.abortConnection()
 
     def writeConnectionLost(self) -> None:
-        self._shut = True
-        if self._passage is None:
+        self._write_closed = True
+        if self._stream is None:
             self.transport.loseConnection()
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
         self.cancel()
-        self._door.visitors.discard(self)
+        self._ingress.connections.discard(self)
         if self._counted:
-            self._door.addresses.leave(self._from[0])
-        passage, self._passage = self._passage, None
+            self._ingress.addresses.leave(self._source[0])
+        passage, self._stream = self._stream, None
         if passage is not None:
             passage.reset("the external client disconnected")
 
     # --- IPushProducer ----------------------------------------------------------------------------------------------
 
     def pauseProducing(self) -> None:
-        if self._passage is not None:
-            self._passage.pause()
+        if self._stream is not None:
+            self._stream.pause()
 
     def resumeProducing(self) -> None:
-        if self._passage is not None:
-            self._passage.resume()
+        if self._stream is not None:
+            self._stream.resume()
 
     def stopProducing(self) -> None:
         """Do nothing, because ``connectionLost`` follows."""

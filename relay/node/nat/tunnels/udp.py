@@ -29,7 +29,7 @@ class Flow:
     """The traffic of one external address."""
 
     id: int
-    place: Address
+    address: Address
     tunnel: Tunnel
     used_at: float
 
@@ -40,7 +40,7 @@ class DatagramPathState:
 
     tunnel: Tunnel
     shortcut: DatagramPath
-    place: Address = ()
+    address: Address = ()
     until: float = -inf
 
 
@@ -59,7 +59,7 @@ class UdpIngress(TimerEntry):
         self._flows: dict[Address, Flow] = {}
         self._by_id: dict[int, Flow] = {}
         self._last_id = 0
-        self._marks: dict[bytes, DatagramPathState] = {}
+        self._paths_by_tag: dict[bytes, DatagramPathState] = {}
         self._paths: dict[Tunnel, DatagramPathState] = {}
         self._socket = DatagramSocket(bound_socket(f"udp:{config().interface}:{port}"), reactor, self._receive)
         self._socket.start()
@@ -68,9 +68,9 @@ class UdpIngress(TimerEntry):
     def changed(self) -> None:
         """Drop the flows and direct paths of tunnels that are no longer usable."""
         usable = self._name.usable()
-        self._keep(lambda flow: flow.tunnel in usable)
+        self._retain_flows(lambda flow: flow.tunnel in usable)
         self._paths = {tunnel: each for tunnel, each in self._paths.items() if tunnel in self._name.tunnels}
-        self._marks = {each.shortcut.mark: each for each in self._paths.values()}
+        self._paths_by_tag = {each.shortcut.mark: each for each in self._paths.values()}
 
     def secret_for(self, tunnel: Tunnel) -> bytes:
         """Create a direct UDP path for ``tunnel`` and return its secret."""
@@ -83,7 +83,7 @@ class UdpIngress(TimerEntry):
         """Send a reply to a flow's external address, but only if the flow belongs to ``tunnel``."""
         found = self._by_id.get(flow)
         if found is not None and found.tunnel is tunnel and tunnel.allow_datagram(OUTBOUND, len(data)):
-            self._socket.send([data], found.place)
+            self._socket.send([data], found.address)
 
     def close(self) -> None:
         """Close the socket."""
@@ -97,17 +97,17 @@ class UdpIngress(TimerEntry):
         may have been forged.
         """
         oldest = self._wheel.clock.seconds() - self._config().flow_idle_s
-        self._keep(lambda flow: flow.used_at > oldest)
+        self._retain_flows(lambda flow: flow.used_at > oldest)
         self._wheel.add(self, SWEEP_S)
 
-    def _keep(self, keeps: Callable[[Flow], bool]) -> None:
+    def _retain_flows(self, keeps: Callable[[Flow], bool]) -> None:
         for flow in [each for each in self._flows.values() if not keeps(each)]:
-            del self._flows[flow.place], self._by_id[flow.id]
+            del self._flows[flow.address], self._by_id[flow.id]
 
     def _receive(self, batch: Batch) -> None:
         now = self._wheel.clock.seconds()
         for data, place in batch:
-            path = self._marks.get(data[:MARK_BYTES])
+            path = self._paths_by_tag.get(data[:MARK_BYTES])
             if path is not None:
                 self._from_client(path, data, place, now)
                 continue
@@ -117,7 +117,7 @@ class UdpIngress(TimerEntry):
             flow.used_at, tunnel = now, flow.tunnel
             path = self._paths.get(tunnel)
             if path is not None and now < path.until and tunnel.mux_session.session is not None:
-                self._socket.send(path.shortcut.pack(flow.id, data), path.place)
+                self._socket.send(path.shortcut.pack(flow.id, data), path.address)
             elif not tunnel.mux_session.mux.datagram(tunnel.number, flow.id, data):
                 tunnel.refused += 1
 
@@ -129,7 +129,7 @@ class UdpIngress(TimerEntry):
         if flow != PROBE:
             self.answer(path.tunnel, flow, data)
             return
-        path.place, path.until = place, now + SILENCE_S if data == b"\x01" else -inf
+        path.address, path.until = place, now + SILENCE_S if data == b"\x01" else -inf
         self._socket.send(path.shortcut.pack(PROBE, data[:1]), place)
 
     def _begin(self, place: Address, now: float) -> Flow | None:

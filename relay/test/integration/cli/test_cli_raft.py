@@ -117,7 +117,7 @@ class StatusTests(SynchronousTestCase):
 
 async def _guard(command: Any, as_json: bool) -> int:
     client: Any = None  # nothing is asked of it
-    return await raft_run.guarded(command)(client, {"as_json": as_json})
+    return await raft_run.write_command(command)(client, {"as_json": as_json})
 
 
 class ClusterTests(SynchronousTestCase):

@@ -16,7 +16,7 @@ from zope.interface import implementer
 from relay.cluster import mesh as mesh_module
 from relay.cluster.links.transport import AcceptFactory
 from relay.cluster.membership import peer_finder
-from relay.cluster.membership.discovery import DnsDiscovery, MulticastDiscovery, announced, announcement
+from relay.cluster.membership.discovery import DnsDiscovery, MulticastDiscovery, announcement, parse_announcement
 from relay.cluster.membership.peer_finder import AbsenceTracker
 from relay.cluster.mesh import Mesh, link_options
 from relay.cluster.routing.multihop.codec import HUB
@@ -35,13 +35,13 @@ class WordsTests(SynchronousTestCase):
     def test_announcement_needs_secret_and_name(self):
         """A port for who has the secret and the name; nothing else is believed."""
         sent = announcement(b"secret", "mesh", 7400)
-        self.assertEqual(announced(b"secret", "mesh", sent), 7400)
+        self.assertEqual(parse_announcement(b"secret", "mesh", sent), 7400)
         for secret, name, datagram in (
             (b"other", "mesh", sent), (b"secret", "other", sent), (b"secret", "mesh", sent[:-1]),
             (b"secret", "mesh", b""), (b"secret", "mesh", announcement(b"secret", "mesh", 0)),
             (b"secret", "mesh", announcement(b"secret", "mesh", 65_536)),
         ):  # fmt: skip
-            self.assertEqual(announced(secret, name, datagram), 0)
+            self.assertEqual(parse_announcement(secret, name, datagram), 0)
 
     def test_addresses_are_parsed_with_clear_errors(self):
         """As people write them; what is wrong says what was expected."""
@@ -160,7 +160,7 @@ class Finding(ReactorTestCase):
     def stands(self, node: Mesh, *others: int) -> bool:
         """Whether it can send to them, and to no other."""
         dialers = node.links.dialers
-        return {each for each, dialer in dialers.items() if dialer.link and dialer.link.stands} == set(others)
+        return {each for each, dialer in dialers.items() if dialer.link and dialer.link.is_established} == set(others)
 
     def test_discovered_nodes_link_and_are_forgotten(self):
         """Both have a link when one has found the other, itself and nobody; who is gone is forgotten, and found again
@@ -186,7 +186,7 @@ class Finding(ReactorTestCase):
         async def body() -> None:
             (first, told), (second, other) = self.node(1), self.node(2)
             told.found([f"127.0.0.1:{other.port}"])
-            await self.until(lambda: first.links.there() == {2} and second.links.there() == {1})
+            await self.until(lambda: first.links.connected_nodes() == {2} and second.links.connected_nodes() == {1})
             second.links.forget(1)
             await self.forgets(first)
 
@@ -206,7 +206,7 @@ class Finding(ReactorTestCase):
                 )  # fmt: skip
                 routes.start(Mock(spec=["linked", "unlinked", "unreachable"]))
                 self.addCleanup(routes.stop)
-                node.links.use(routes)
+                node.links.set_receiver(routes)
                 nodes[number] = node, routes, told
                 # It finds the one before it, hears of the hub there, and then sees all.
                 told.found(addresses[-1:])

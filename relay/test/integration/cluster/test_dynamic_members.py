@@ -100,11 +100,11 @@ class Door(SynchronousTestCase):
         self.addCleanup(voter.stop)
         own, other = (hello(MEMBER, JoinTokenClaims(1000, each * 8).feature) for each in "ab")
         self.messages.add(MEMBER, "tcp:member:1")
-        voter.met(own)
+        voter.hello_received(own)
         self.clock.advance(1)
         self.assertEqual((voter.check(own), voter.check(hello(MEMBER))), (None, None))
         self.assertIn("another member has the ID", str(voter.check(other)))
-        voter.met(hello(MEMBER))
+        voter.hello_received(hello(MEMBER))
         self.assertIn("another member has the ID", str(voter.check(own)))
         self.clock.advance(ClusterMembers().forget_s + 1)
         self.assertIsNone(voter.check(other))
@@ -158,7 +158,7 @@ class Learners(SynchronousTestCase):
 
         def after(seconds: float) -> tuple[int, ...]:
             nodes.run(seconds)
-            admission.look()
+            admission.poll()
             nodes.run(1)
             return group.status().learners
 

@@ -60,7 +60,7 @@ class UvEnds(ReactorTestCase):
         port = self.reactor.listenTCP(0, Factory.forProtocol(lambda: Acceptor(links)), interface="127.0.0.1")
         node = TcpTransport(
             self.reactor, b"s", hello_of(1), anybody, lambda _: None, lambda *_: None, lambda: 0.0, token_bytes,
-            LinkOptions(silent_looks=20),
+            LinkOptions(stalled_polls_max=20),
         )  # fmt: skip
         self.addCleanup(node.stop)
         node.add(2, f"tcp:127.0.0.1:{port.getHost().port}")
@@ -86,7 +86,7 @@ class UvEnds(ReactorTestCase):
             wire.write(b"!")
             await self.until(lambda: node.dialers[2].link is not first)
             await self.until(lambda: node.send(2, URGENT, b"frame"))
-            self.assertEqual((first.gone, node.dialers[2].ups), (True, 2))
+            self.assertEqual((first.disconnected, node.dialers[2].established_count), (True, 2))
 
         self.drive(body)
 
@@ -99,8 +99,8 @@ class UvEnds(ReactorTestCase):
             assert first is not None and first.transport is not None
             first.ended = True
             first.transport.loseConnection()
-            await self.until(lambda: node.dialers[2].ups == 2)
-            self.assertTrue(first.gone)
+            await self.until(lambda: node.dialers[2].established_count == 2)
+            self.assertTrue(first.disconnected)
 
         self.drive(body)
 

@@ -29,22 +29,22 @@ class UnixLinks(ReactorTestCase):
                 self.reactor, b"s", hello_of(node, address=f"unix:{paths[node]}"), anybody, lambda _: None,
                 lambda *_: None, lambda: 0.0, token_bytes, purpose=purpose,
             )  # fmt: skip
-            found.use(Receiver())
+            found.set_receiver(Receiver())
             self.addCleanup(found.stop)
             return found
 
         async def body() -> None:
             nodes = {node: transport(node) for node in paths}
             for node, path in paths.items():
-                nodes[node].others[MESSAGES] = transport(node, MESSAGES)
+                nodes[node].siblings[MESSAGES] = transport(node, MESSAGES)
                 port = await serverFromString(self.reactor, f"unix:{path}").listen(AcceptFactory(nodes[node]))
                 self.addCleanup(port.stopListening)
-            for own in (nodes[1], nodes[1].others[MESSAGES]):
+            for own in (nodes[1], nodes[1].siblings[MESSAGES]):
                 own.add(2, f"unix:{paths[2]}")
             for each in nodes.values():
                 each.start()
-                each.others[MESSAGES].start()
-            pairs = [(nodes[1], nodes[2]), (nodes[1].others[MESSAGES], nodes[2].others[MESSAGES])]
+                each.siblings[MESSAGES].start()
+            pairs = [(nodes[1], nodes[2]), (nodes[1].siblings[MESSAGES], nodes[2].siblings[MESSAGES])]
             for one, two in pairs:
                 for source, target, number in ((one, two, 2), (two, one, 1)):
                     while not source.send(number, BULK, b"frame"):

@@ -357,7 +357,7 @@ class Sockets(TestCase):
             global_reactor, b"s", hello_of(node, address=""), anybody, lambda _: None, lambda *_: None, lambda: 0.0,
             token_bytes,
         )  # fmt: skip
-        transport.use(Commands(transport, came))
+        transport.set_receiver(Commands(transport, came))
         reactor: Any = global_reactor
         port = reactor.listenTCP(0, AcceptFactory(transport), interface="127.0.0.1")
         self.addCleanup(port.stopListening)

@@ -16,7 +16,7 @@ from relay.config.loader.load import review
 from relay.config.loader.paths import found
 from relay.config.types import Sent
 from relay.errors import ConfigError
-from relay.node.checks.preflight import moved, ports
+from relay.node.checks.preflight import ports, with_port_overrides
 from relay.test.support.fixtures.config import ConfigCase
 
 
@@ -152,11 +152,11 @@ class PortTests(ConfigCase):
 
     def test_listener_port_can_be_changed(self) -> None:
         """The page's by itself, another one by its name."""
-        config = moved(Config(), ["8081", "stream=8001"])
+        config = with_port_overrides(Config(), ["8081", "stream=8001"])
         addresses = ["tcp:8081:interface=127.0.0.1", "tcp:8001:interface=127.0.0.1"]
         self.assertEqual([each.address for each in config.listeners], addresses)
         for wrong, words in (("x", "expected a port"), ("wbe=1", "from: web, stream"), ("70000", "65535")):
-            self.assertIn(words, str(self.assertRaises(ConfigError, moved, Config(), [wrong])))
+            self.assertIn(words, str(self.assertRaises(ConfigError, with_port_overrides, Config(), [wrong])))
 
     def test_suggested_ports_are_free(self) -> None:
         """What is told can be used as it stands: it moves the listeners to ports that are free."""
@@ -164,11 +164,11 @@ class PortTests(ConfigCase):
             for each in (one, other):
                 each.bind(("127.0.0.1", 0))
                 each.listen()
-            config = moved(Config(), [str(one.getsockname()[1]), f"stream={other.getsockname()[1]}"])
+            config = with_port_overrides(Config(), [str(one.getsockname()[1]), f"stream={other.getsockname()[1]}"])
             (sentence,) = ports(config)
             free = sentence.partition("free ones, add ")[2].replace("--port ", "").split()
             self.assertEqual(len(free), 2)
-            self.assertEqual(list(ports(moved(config, free))), [])
+            self.assertEqual(list(ports(with_port_overrides(config, free))), [])
 
     def test_tcp6_wildcard_also_claims_ipv4_port(self) -> None:
         """``tcp6`` without an interface is IPv4's port, too."""

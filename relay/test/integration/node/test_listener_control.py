@@ -168,9 +168,9 @@ class DeclaredTests(SynchronousTestCase):
     def test_log_omits_listener_secrets(self):
         """The log shows which listener it is, and no key: not of settings, of a text, or of one that cannot be read."""
         settings = {"address": "udp:9000", "kcp": {"key": "hidden"}}
-        shown = StartListener(listener="a", settings=settings).shown()
+        shown = StartListener(listener="a", settings=settings).redacted()
         self.assertEqual(shown, StartListener(listener="a", settings={"address": "udp:9000", "kcp": "…"}))
-        self.assertNotIn("hidden", repr(StartListener(settings="{kcp: {key: hidden}}").shown()))
+        self.assertNotIn("hidden", repr(StartListener(settings="{kcp: {key: hidden}}").redacted()))
         for text in ("{kcp: {key: hidden}", "{kcp: {key: *hidden}}", "{kcp: {key: !hidden a}}"):
             error = self.assertRaises(RelayError, read_listener, "a", text, {})
             self.assertIn("(line 1, column", str(error))
@@ -182,13 +182,13 @@ class DeclaredTests(SynchronousTestCase):
         switched = ListenerOverrides()
         switched.started["extra"], switched.stopped["web"] = extra, web
         config = Config(listeners=(web, stream))
-        self.assertEqual([each.label for each in switched.over(config).listeners], ["stream", "extra"])
-        switched.keep(config)
+        self.assertEqual([each.label for each in switched.apply_to(config).listeners], ["stream", "extra"])
+        switched.prune(config)
         self.assertEqual((list(switched.started), list(switched.stopped)), (["extra"], ["web"]))
         changed = msgspec.structs.replace(extra, address="tcp:1")
-        switched.keep(Config(listeners=(stream, changed)))
+        switched.prune(Config(listeners=(stream, changed)))
         self.assertEqual((switched.started, switched.stopped), ({}, {}))
-        self.assertEqual(switched.over(Config(listeners=(stream, changed))).listeners, (stream, changed))
+        self.assertEqual(switched.apply_to(Config(listeners=(stream, changed))).listeners, (stream, changed))
 
     def test_started_standby_listener_follows_the_file(self):
         """It stays open over a reload, and takes the file's new settings whether it is open or stopped."""
@@ -196,12 +196,12 @@ class DeclaredTests(SynchronousTestCase):
         changed = msgspec.structs.replace(later, address="tcp:2")
         config = Config(listeners=(web,), standby_listeners=(changed,))
         switched = ListenerOverrides()
-        self.assertEqual(switched.over(config).listeners, (web,))
+        self.assertEqual(switched.apply_to(config).listeners, (web,))
         switched.started["later"] = later
-        self.assertEqual(switched.over(config).listeners, (web, changed))
+        self.assertEqual(switched.apply_to(config).listeners, (web, changed))
         switched.stopped["later"] = later
-        switched.keep(config)
-        self.assertEqual((switched.over(config).listeners, switched.stopped), ((web,), {"later": changed}))
+        switched.prune(config)
+        self.assertEqual((switched.apply_to(config).listeners, switched.stopped), ((web,), {"later": changed}))
 
 
 class NodeTests(SynchronousTestCase):

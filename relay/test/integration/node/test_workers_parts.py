@@ -21,7 +21,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cluster.routing import history_fanout, internal_rpc
 from relay.cluster.routing.history_fanout import HistoryFanout
 from relay.cluster.routing.internal_rpc import InternalRpc
-from relay.cluster.routing.remote_history import Told
+from relay.cluster.routing.remote_history import StoredPublication
 from relay.config import Config, Listener, Proxies
 from relay.config.auth import Auth, Jwt
 from relay.dialects.mqtt import codec
@@ -30,7 +30,14 @@ from relay.errors import Full, NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.node.workers import control_channel, supervisor
 from relay.node.workers.control_channel import ControlMessage
-from relay.node.workers.http_handoff import LENGTH, TAKE_S, ClientEnd, HandoffHeader, HandoffReceiver, HttpHandoff
+from relay.node.workers.http_handoff import (
+    DRAIN_TIMEOUT_S,
+    LENGTH,
+    ClientEnd,
+    HandoffHeader,
+    HandoffReceiver,
+    HttpHandoff,
+)
 from relay.node.workers.shared_tables import WorkerTables
 from relay.node.workers.sockets import SharedSockets
 from relay.node.workers.supervisor import Worker
@@ -86,7 +93,7 @@ class WorkTests(SynchronousTestCase):
         self.assertEqual(self.heard, [(Unavailable, "not_done")])
         self.cluster.join(2)
         self.cluster.settle()
-        self.other.back(0)
+        self.other.process_ready(0)
         self.cluster.settle()
         self.assertEqual(self.heard[1:], [0, 2])
 
@@ -94,7 +101,7 @@ class WorkTests(SynchronousTestCase):
         """What was asked of a worker that is gone may have been done."""
         self.cluster.settle()
         self.ask(1)
-        self.other.lost(0)
+        self.other.process_lost(0)
         self.assertEqual(self.heard, [(Unavailable, "unknown")])
 
 
@@ -110,7 +117,7 @@ class TellingTests(SynchronousTestCase):
         self.telling = HistoryFanout(self.cluster.messages[1], self.first, wheel, lambda *row: self.here.append(row))
         self.there: list[int] = []
         self.other.register(
-            "stored", list[Told], lambda _, rows, answer: self.there.extend(row[3].offset for row in rows)
+            "stored", list[StoredPublication], lambda _, rows, answer: self.there.extend(row[3].offset for row in rows)
         )
         self.other.register("missed", None, lambda worker, _, answer: self.there.append(0))
         self.cluster.guest(2, "ann").send(kinds.SUBSCRIBE, "room")
@@ -120,7 +127,7 @@ class TellingTests(SynchronousTestCase):
         """One publication; whether its publisher has heard."""
         heard: list[int] = []
         append = HistoryAppend("default", "room", b"x" * size, 1, Retention(), offset=offset, epoch="e")
-        self.telling.tell([append], lambda: heard.append(offset))
+        self.telling.send_batch([append], lambda: heard.append(offset))
         return heard
 
     def test_publications_reach_workers_in_order(self) -> None:
@@ -131,7 +138,7 @@ class TellingTests(SynchronousTestCase):
 
     def test_slow_worker_slows_publishers_without_loss(self) -> None:
         """It slows the publishers down, and loses nothing."""
-        self.patch(history_fanout, "CROWDED_BYTES", 1000)
+        self.patch(history_fanout, "CONGESTED_BYTES", 1000)
         self.cluster.transports[1].held.add(2)
         self.tell(1, 2000)
         self.cluster.settle()
@@ -145,11 +152,11 @@ class TellingTests(SynchronousTestCase):
 
     def test_silent_worker_is_notified_of_gap(self) -> None:
         """One that was silent hears that it has missed something; one that comes for the first time does not."""
-        self.telling.back(1)
+        self.telling.worker_ready(1)
         self.cluster.settle()
         self.assertEqual(self.there, [])
-        self.telling.lost(1)
-        self.telling.back(1)
+        self.telling.worker_lost(1)
+        self.telling.worker_ready(1)
         self.cluster.settle()
         self.assertEqual(self.there, [0])
 
@@ -157,8 +164,8 @@ class TellingTests(SynchronousTestCase):
         """Who reads is answered when it is known what it has."""
         known: list[int] = []
         version = self.cluster.messages[2].interest.version
-        self.telling.when_known(1, version, lambda: known.append(1))
-        self.telling.when_known(1, version + 1, lambda: known.append(2))
+        self.telling.when_synced(1, version, lambda: known.append(1))
+        self.telling.when_synced(1, version + 1, lambda: known.append(2))
         self.cluster.settle(0.1)
         self.assertEqual(known, [1])
         self.cluster.guest(2, "bob")
@@ -168,10 +175,10 @@ class TellingTests(SynchronousTestCase):
     def test_restarted_worker_is_not_waited_for(self) -> None:
         """Nobody waits for what a worker had in an earlier life."""
         known: list[int] = []
-        self.telling.when_known(1, 1_000_000, lambda: known.append(1))
+        self.telling.when_synced(1, 1_000_000, lambda: known.append(1))
         self.cluster.settle(0.1)
         self.assertEqual(known, [])
-        self.telling._peers.by_node[2].known.boot += 1
+        self.telling._peers.by_node[2].interest.boot += 1
         self.cluster.settle(0.1)
         self.assertEqual(known, [1])
 
@@ -201,7 +208,7 @@ class TableTests(SynchronousTestCase):
         heard[1].clear()
         late = WorkerTables(1, 2, {"t": lambda *change: heard[1].append(change)}, lambda: works[1])
         late.serve(works[1])
-        first.greet(1)
+        first.send_all_rows(1)
         cluster.settle()
         self.assertEqual(heard[1], [(b"2", None)])
 
@@ -216,7 +223,7 @@ class LineTests(SynchronousTestCase):
         one, other = control_channel.pair()
         self.addCleanup(one.close)
         self.addCleanup(other.close)
-        file = control_channel.written(config)
+        file = control_channel.config_to_fd(config)
         control_channel.send(one, ControlMessage("configure", 3, listeners=(("web", "tcp:1"),)), [file])
         os.close(file)
         found = control_channel.receive(other)
@@ -238,32 +245,32 @@ class SocketTests(SynchronousTestCase):
         for transport, address in (("stream", "tcp:0:interface=127.0.0.1"), ("udp", "udp:127.0.0.1:0")):
             listener = Listener(name="a", address=address, transport=transport)  # type: ignore[arg-type]  # as above
             sockets = SharedSockets(3)
-            self.addCleanup(sockets.keep, ())
-            own = sockets.own(listener)
+            self.addCleanup(sockets.retain, ())
+            own = sockets.local_socket(listener)
             assert own is not None
-            others = [found for number in (1, 2) for found in sockets.of(number, [listener]).values()]
+            others = [found for number in (1, 2) for found in sockets.for_worker(number, [listener]).values()]
             self.assertEqual(len({each.getsockname() for each in (own, *others)}), 1)
-            sockets.keep([listener])
+            sockets.retain([listener])
             self.assertGreater(own.fileno(), 0)
-            sockets.keep([])
+            sockets.retain([])
             self.assertEqual({each.fileno() for each in (own, *others)}, {-1})
 
     def test_absent_workers_port_goes_to_others(self) -> None:
         """The port of a worker that is away goes to the others, and it gets one again."""
         sockets = SharedSockets(2)
-        self.addCleanup(sockets.keep, ())
+        self.addCleanup(sockets.retain, ())
         listener = Listener(name="a", address="tcp:0:interface=127.0.0.1")
-        own = sockets.own(listener)
+        own = sockets.local_socket(listener)
         assert own is not None
-        (other,) = sockets.of(1, [listener]).values()
-        sockets.give_up(1)
-        sockets.give_up(1)
+        (other,) = sockets.for_worker(1, [listener]).values()
+        sockets.close_for_worker(1)
+        sockets.close_for_worker(1)
         self.assertEqual(other.fileno(), -1)
         for _ in range(8):
             with socket.create_connection(own.getsockname()):
                 own.setblocking(True)
                 own.accept()[0].close()
-        (again,) = sockets.of(1, [listener]).values()
+        (again,) = sockets.for_worker(1, [listener]).values()
         self.assertEqual(again.getsockname(), own.getsockname())
 
     def test_workers_share_one_unix_socket(self) -> None:
@@ -272,12 +279,12 @@ class SocketTests(SynchronousTestCase):
         path = Path(self.enterContext(tempfile.TemporaryDirectory())) / "relay.sock"
         sockets = SharedSockets(2)
         listener = Listener(address=f"unix:{path}:mode=600")
-        (other,) = sockets.of(1, [listener]).values()
+        (other,) = sockets.for_worker(1, [listener]).values()
         self.assertEqual(path.stat().st_mode & 0o777, 0o600)
         with socket.socket(socket.AF_UNIX) as client:
             client.connect(str(path))
             other.accept()[0].close()
-        sockets.keep([])
+        sockets.retain([])
         self.assertFalse(path.exists())
 
 
@@ -336,11 +343,11 @@ class PageTests(SynchronousTestCase):
         door = Door()
         passage, near, far = ClientEnd(b"head", door.listener_context), WireTransport(), WireTransport()
         passage.makeConnection(near)
-        passage.far.makeConnection(far)
-        passage.far.connectionLost()
-        door.pass_time(TAKE_S / 2)
+        passage.primary_end.makeConnection(far)
+        passage.primary_end.connectionLost()
+        door.pass_time(DRAIN_TIMEOUT_S / 2)
         self.assertEqual(near.ended, "lost")
-        door.pass_time(TAKE_S / 2)
+        door.pass_time(DRAIN_TIMEOUT_S / 2)
         self.assertEqual(near.ended, "aborted")
 
 

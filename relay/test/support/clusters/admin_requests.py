@@ -27,7 +27,7 @@ from relay.config.api import Api
 from relay.core.auth.revocations import Revocations
 from relay.test.support.clusters.message_cluster import MessageCluster
 
-OPERATOR = Caller(who="test", realm="default")
+OPERATOR = Caller(name="test", realm="default")
 
 
 def administer(cluster: MessageCluster, node: int, config: Api) -> AdminDispatcher:

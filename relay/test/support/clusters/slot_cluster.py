@@ -77,7 +77,7 @@ class SlotNode:
             self.time.compare(member.group().status().voters or cluster.groups.founders)
             for other in cluster.groups.members:
                 if other != node and cluster.groups.joined(node, other):
-                    self.time.met(other, [f"clock {int(cluster.system_s(other) * 1000)}"])
+                    self.time.handshake_received(other, [f"clock {int(cluster.system_s(other) * 1000)}"])
             clock.callLater(CLOCKS_S, compare_clocks)
 
         compare_clocks()
@@ -164,7 +164,7 @@ class SlotCluster:
 
     def slot(self, node: int, channel: str) -> SlotGroup:
         """Return the slot group that stores ``channel`` on ``node``."""
-        return self.nodes[node].slots.of("r", channel)
+        return self.nodes[node].slots.group_for("r", channel)
 
     def leader(self, channel: str) -> int:
         """Wait for the channel's group to have a leader, and return that node."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from relay.bench.ports import free_port
-from relay.cli.raft_run import Answer, ask
+from relay.cli.raft_run import Answer, call_raft
 from relay.client.aio import Client, connect
 from relay.errors import RelayError, Unavailable
 from relay.test.support.servers.node_process import NodeProcess, merged
@@ -48,7 +48,7 @@ class ClusterProcesses:
         try:
             client = await connect(self.url(node))
             async with client:
-                return await ask(client, "status")
+                return await call_raft(client, "status")
         except RelayError:
             return None
 

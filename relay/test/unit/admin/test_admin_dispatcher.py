@@ -37,7 +37,7 @@ from relay.test.support.fixtures.core import Core, Guest
 from relay.wire import kinds
 from relay.wire.message import Message
 
-OPERATOR = Caller(who="test", realm="default")
+OPERATOR = Caller(name="test", realm="default")
 
 
 class TableTests(SynchronousTestCase):
@@ -137,7 +137,7 @@ class SessionTests(OperationsCase):
         self.guest("ann", "198.51.100.1")
         self.guest("eve", realm="elsewhere")
         self.assertEqual(self.users(), ["ann", "bob", "ann"])
-        self.assertEqual(self.users(Caller(who="test")), ["eve", "ann", "bob", "ann"])
+        self.assertEqual(self.users(Caller(name="test")), ["eve", "ann", "bob", "ann"])
         for wanted, users in (
             ({"user": "ann"}, ["ann", "ann"]),
             ({"user": "ann", "device": "phone"}, ["ann"]),
@@ -289,7 +289,7 @@ class DeskTests(OperationsCase):
 
     def test_operation_needs_its_permission(self):
         """A caller needs the operation's."""
-        reader = Caller(who="key", permissions=frozenset(("read",)))
+        reader = Caller(name="key", permissions=frozenset(("read",)))
         self.ask(operations.LIST_SESSIONS, ListSessions(), reader)
         said = self.refused(errors.Denied, operations.END_SESSIONS, EndSessions(user="a"), reader)
         self.assertIn("relay key api NAME --role operate", said)
@@ -298,7 +298,7 @@ class DeskTests(OperationsCase):
         """Who changes something leaves a line, refused or not; who looks does not."""
         with capturedLogs() as events:
             self.ask(operations.LIST_SESSIONS, ListSessions())
-            self.ask(operations.END_SESSIONS, EndSessions(user="ann"), Caller(who="key ops", address="192.0.2.7"))
+            self.ask(operations.END_SESSIONS, EndSessions(user="ann"), Caller(name="key ops", address="192.0.2.7"))
             self.refused(errors.BadBody, operations.END_SESSIONS, EndSessions())
         self.assertEqual(
             [formatEvent(event) for event in events],
@@ -311,11 +311,11 @@ class DeskTests(OperationsCase):
     def test_node_code_runs_operations_by_name(self):
         """By name, with plain values."""
         self.guest("ann")
-        node = NodeApi(self.core.hub, self.core.router, self.core.sessions, self.dispatcher.ask)
+        node = NodeApi(self.core.hub, self.core.router, self.core.sessions, self.dispatcher.execute_by_name)
         self.assertEqual(self.successResultOf(node.operate("session.end", {"user": "ann"})).sessions, 1)
         self.assertEqual(self.core.hub.sessions, {}, "also when nobody waits for it")
         for name, request, error in (("x.y", {}, errors.NotFound), ("session.end", {"user": 5}, errors.BadBody)):
-            self.failureResultOf(Deferred.fromCoroutine(self.dispatcher.ask(name, request)), error)
+            self.failureResultOf(Deferred.fromCoroutine(self.dispatcher.execute_by_name(name, request)), error)
 
 
 class ProcedureTests(OperationsCase):

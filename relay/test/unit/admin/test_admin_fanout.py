@@ -19,7 +19,7 @@ from relay.admin.dispatcher import Caller
 from relay.admin.fanout.coordinator import FanoutCoordinator
 from relay.admin.fanout.merge import merged
 from relay.admin.fanout.merge_pages import Answers, join
-from relay.admin.pagination import named, page
+from relay.admin.pagination import keys_to_scan, page
 from relay.admin.schema.base import FromNodes
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.channels import LIST_CHANNELS, ChannelPage, ChannelShown, ListChannels
@@ -67,7 +67,7 @@ class TableTests(SynchronousTestCase):
         self.assertEqual((found.received, found.lag_ms, found.end_at_ms), ((1, 12, 23), (9, 2, 2), 7))
         here = UserSeen(online=True, sessions=1, last_seen_at_ms=0, memberships=(), inbox=0, inbox_dead=0)
         away = UserSeen(online=False, sessions=0, last_seen_at_ms=5, memberships=(), inbox=2, inbox_dead=0)
-        user = merged([away, here]).settled()
+        user = merged([away, here]).finalized()
         self.assertEqual((user.online, user.last_seen_at_ms, user.inbox), (True, 0, 2))
 
 
@@ -141,9 +141,9 @@ class ListTests(ClusterCase):
         self.guest(1, "ann", "a.1", "b.1")
         self.guest(2, "ann", "a.2", "b.2")
         may = permissions_for(Permit(subscribe=("{user}.*",)), "a")
-        page = self.desks.ask(1, "channel.list", Caller(who="a key", realm="default", may=may))
+        page = self.desks.ask(1, "channel.list", Caller(name="a key", realm="default", name_permissions=may))
         self.assertEqual([each.channel for each in page.channels], ["a.1", "a.2"])
-        self.assertEqual(self.desks.ask(1, "channel.list", Caller(who="a key", realm="other")).channels, ())
+        self.assertEqual(self.desks.ask(1, "channel.list", Caller(name="a key", realm="other")).channels, ())
 
     def test_nodes_send_only_what_page_needs(self):
         """Of three times ten thousand channels, nodes send what a page of 50 needs."""
@@ -185,7 +185,7 @@ class PageTests(SynchronousTestCase):
         async def answer(node: int, request: ListChannels, only: tuple[str, ...] = ()) -> ChannelPage:
             known = nodes[node]
             rank = known.__getitem__ if request.order == "members" else None
-            names, next_ = await page(Clock(), named(known, "", only), bool, request.after, request.limit, rank)
+            names, next_ = await page(Clock(), keys_to_scan(known, "", only), bool, request.after, request.limit, rank)
             rows = tuple(ChannelShown(channel=each, members=known[each]) for each in names)
             return ChannelPage(channels=rows, next=next_)
 
@@ -229,7 +229,7 @@ class OneTests(ClusterCase):
         self.assertEqual([each.body for each in bob.take(kinds.PUSH)], [b"you"])
         self.assertEqual(self.desks.ask(3, "session.refresh", session=id_, within_s=5).sessions, 1)
         self.assertEqual(len(bob.take(kinds.REFRESH)), 1)
-        for caller in (Caller(who="test", realm="other"), Caller(who="test")):  # the second one belongs to no realm
+        for caller in (Caller(name="test", realm="other"), Caller(name="test")):  # the second one belongs to no realm
             count = self.desks.ask(1, "session.end", caller, session=id_).sessions
             self.assertEqual(count, 0 if caller.realm else 1)
         self.assertEqual(bob.goodbye().reason, kinds.KICKED)
@@ -297,8 +297,8 @@ class OlderTests(ClusterCase):
     def setUp(self) -> None:
         super().setUp()
         peers = self.cluster.messages[3].peers
-        about = peers._about
-        self.patch(peers, "_about", lambda link: msgspec.structs.replace(about(link), knows=()))
+        about = peers._local_info
+        self.patch(peers, "_local_info", lambda link: msgspec.structs.replace(about(link), knows=()))
         self.cluster.part(3)
         self.cluster.join(3)
         self.cluster.settle(1)
@@ -310,7 +310,7 @@ class OlderTests(ClusterCase):
         self.assertEqual([each.node for each in page.sessions], ["2", "1"])
         self.assertEqual([each.node for each in page.missing], ["3"])
         self.assertIn("earlier version", page.missing[0].why)
-        for caller, count in ((OPERATOR, 3), (Caller(who="of all realms"), 0)):
+        for caller, count in ((OPERATOR, 3), (Caller(name="of all realms"), 0)):
             reply = self.desks.ask(1, "session.end", caller, user="eve")
             self.assertEqual((reply.sessions, reply.missing), (count, ()))
         self.assertEqual([each.goodbye().reason for each in users], [kinds.KICKED] * 3)

@@ -8,7 +8,7 @@ import msgspec
 
 from relay.admin.handlers.sessions import NewestSessionsPage
 from relay.admin.rest.openapi import EXAMPLES
-from relay.admin.schema.base import PLACE
+from relay.admin.schema.base import SESSION_CURSOR_PATTERN
 from relay.admin.schema.catalog import OPERATIONS
 from relay.config.api import Api as ApiConfig
 from relay.errors import BadBody
@@ -263,9 +263,11 @@ class DocumentTests(ApiCase):
     def test_session_cursor_matches_documented_format(self):
         """What the document allows as the place behind a page of sessions is taken, and nothing else."""
         for after in ("", "1", "n-0a"):
-            self.assertEqual((bool(re.search(PLACE, after)), NewestSessionsPage(after, 1).page), (True, []))
+            self.assertEqual(
+                (bool(re.search(SESSION_CURSOR_PATTERN, after)), NewestSessionsPage(after, 1).page), (True, [])
+            )
         for after in ("0", "00", "n-0", "x"):
-            self.assertIsNone(re.search(PLACE, after))
+            self.assertIsNone(re.search(SESSION_CURSOR_PATTERN, after))
             self.assertRaises(BadBody, NewestSessionsPage, after, 1)
 
     def test_reference_lists_every_operation(self):

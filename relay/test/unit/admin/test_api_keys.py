@@ -90,7 +90,7 @@ class WhoTests(ApiCase):
         self.problem(403, "publish/a", b"x", Authorization=mine)
         self.api.keys.configure(ApiConfig(keys=(key("k", role="read", realm="tenant"),), logins_max=2))
         self.json("channel.list", method="GET", Authorization=mine)
-        once = f"Bearer {self.api.keys.issue(Caller(who='link'), once=True)}"
+        once = f"Bearer {self.api.keys.issue(Caller(name='link'), once=True)}"
         found = self.json("login", Authorization=once)
         self.assertEqual(found["may"], ["admin", "operate", "publish", "read"])
         self.core.pass_time(61)
@@ -120,7 +120,7 @@ class WhoTests(ApiCase):
     def test_oldest_login_ends_at_limit(self):
         """The oldest ends when there are too many."""
         self.use(ApiConfig(logins_max=2), AWAY)
-        first, second, third = (f"Bearer {self.api.keys.issue(Caller(who='x'))}" for _ in range(3))
+        first, second, third = (f"Bearer {self.api.keys.issue(Caller(name='x'))}" for _ in range(3))
         self.json("channel.list", method="GET", Authorization=second)
         self.json("channel.list", method="GET", Authorization=third)
         self.send("channel.list", method="GET", Authorization=first)
@@ -130,10 +130,10 @@ class WhoTests(ApiCase):
     def test_tickets_do_not_evict_logins(self):
         """However many tickets one client asks for, operators stay logged in, and others have theirs."""
         self.use(ApiConfig(logins_max=2), AWAY)
-        login = self.api.keys.issue(Caller(who="operator"))
-        ticket = self.api.keys.issue(Caller(who="ann"), once=True)
+        login = self.api.keys.issue(Caller(name="operator"))
+        ticket = self.api.keys.issue(Caller(name="ann"), once=True)
         for _ in range(5):
-            self.api.keys.issue(Caller(who="bob"), once=True)
+            self.api.keys.issue(Caller(name="bob"), once=True)
         self.json("channel.list", method="GET", Authorization=f"Bearer {login}")
         self.json(f"channel.list?ticket={ticket}", method="GET")
 

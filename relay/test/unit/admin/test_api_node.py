@@ -9,7 +9,7 @@ from twisted.python.failure import Failure
 
 from relay.admin.handlers.node import NodeOperations
 from relay.admin.monitoring.log_buffer import LogBuffer
-from relay.admin.monitoring.rejection_log import RejectionLog, cure
+from relay.admin.monitoring.rejection_log import RejectionLog, suggest_fix
 from relay.admin.monitoring.timeseries import MINUTES, SECONDS, Sample, TimeSeries
 from relay.config import Listener
 from relay.config.api import Api as ApiConfig
@@ -56,11 +56,11 @@ class NodeTests(ApiCase):
     def test_statistics_are_reported_per_second(self):
         """What happened in each second, and the state at its end; the answer is there when somebody asks first."""
         guest = self.core.guest("ann")
-        self.node.figures.take()
+        self.node.time_series.record()
         for count in (3, 0, 1):
             for _ in range(count):
                 guest.send(kinds.PUBLISH, "a", b"x")
-            self.node.figures.take()
+            self.node.time_series.record()
         found = self.json("node.figures", method="GET")
         self.assertEqual((found["received"], found["sessions"], found["step_s"]), ([3, 0, 1], [1, 1, 1], 1))
         found = self.json("node.figures?span=day", method="GET")
@@ -69,17 +69,17 @@ class NodeTests(ApiCase):
     def test_messages_bytes_and_paths_are_reported(self):
         """Control frames are not messages, and the paths cover only the last minute."""
         guest = self.core.guest("ann")
-        self.node.figures.take()
+        self.node.time_series.record()
         guest.send(kinds.SUBSCRIBE, "a")
         for _ in range(2):
             guest.send(kinds.PUBLISH, "a", b"12345")
-        self.node.figures.take()
+        self.node.time_series.record()
         found = self.json("node.figures", method="GET")
         rows = ("received", "messages_in", "messages_out", "bytes_in")
         self.assertEqual([found[each] for each in rows], [[3], [2], [2], [10]])
         self.assertEqual([each["messages"] for each in found["paths"]], [2])
         for _ in range(60):
-            self.node.figures.take()
+            self.node.time_series.record()
         self.assertEqual(self.json("node.figures", method="GET")["paths"], [])
 
     def test_refusals_are_grouped_and_bounded(self):
@@ -101,7 +101,9 @@ class NodeTests(ApiCase):
 
     def test_suggested_fix_names_the_limit(self):
         """A limit that the reason names is what to change."""
-        self.assertIn("`limits.channels_max`", cure("request", "limit", "at most 5 channels (limits.channels_max)"))
+        self.assertIn(
+            "`limits.channels_max`", suggest_fix("request", "limit", "at most 5 channels (limits.channels_max)")
+        )
 
     def test_log_is_filtered_and_paged(self):
         """The last lines, by level and text, each once for who reads on; not for other realms."""
@@ -125,7 +127,7 @@ class NodeTests(ApiCase):
         now, zero = [0.0], Sample._make([0] * len(Sample._fields))
         figures = TimeSeries(lambda: zero._replace(received=now[0], sessions=now[0] % 100))
         for _ in range((MINUTES + 2) * 60 + 1):
-            figures.take()
+            figures.record()
             now[0] += 2
         self.assertEqual((len(figures.seconds), len(figures.minutes)), (SECONDS, MINUTES))
         self.assertEqual((figures.minutes[-1].received, figures.minutes[-1].sessions), (2, 98))

@@ -37,12 +37,14 @@ class RequestTests(ApiCase):
         self.assertEqual(replies, {"replies": [{"channels": {"channels": {}}}]})
 
     def test_gocent_disconnect(self):
-        found = api._wanted(b'{"user": "a", "Disconnect": null, "ClientWhitelist": null}')
+        found = api._decode_params(b'{"user": "a", "Disconnect": null, "ClientWhitelist": null}')
         self.assertEqual(found, api.ApiParams(user="a"))
-        found = api._wanted(b'{"Disconnect": {"code": 4000, "reconnect": false}, "ClientWhitelist": ["c"]}')
+        found = api._decode_params(b'{"Disconnect": {"code": 4000, "reconnect": false}, "ClientWhitelist": ["c"]}')
         self.assertEqual((found.disconnect.code, found.whitelist), (4000, ("c",)))
 
     def test_numeric_ids_and_sessions(self):
-        found = api._wanted(b'{"user": 0, "client": "", "session": "s", "tags": {"n": 1}, "limit": -1, "data": 1.10}')
+        found = api._decode_params(
+            b'{"user": 0, "client": "", "session": "s", "tags": {"n": 1}, "limit": -1, "data": 1.10}'
+        )
         self.assertEqual((found.user, found.client, found.tags, found.limit), ("0", "s", {"n": "1"}, -1))
         self.assertEqual(bytes(found.data), b"1.10")

@@ -61,7 +61,7 @@ class LongNameTests(SynchronousTestCase):
             channels.name_of, channels.channel_of, uris.name_of, topics.name_of, topics.topic_of, mapping.name_of,
             lambda name: topics.filter_of(f"$share/{name}/a"), names.PatternTable().match,
             lambda name: permissions.allows("publish", name),
-            lambda name: rejections.note("page", "unauthorized", name, name=name, user=name, realm=name),
+            lambda name: rejections.record("page", "unauthorized", name, name=name, user=name, realm=name),
         ):  # fmt: skip
             tracemalloc.start()
             self.addCleanup(tracemalloc.stop)

@@ -24,7 +24,7 @@ class Following:
 
     def __init__(self, traces: TraceOperations, realm: str = "default", **wanted: str) -> None:
         self.seen: list[TraceShown] = []
-        self._source = traces.follow(Follow(**wanted), Caller(who="test", realm=realm))
+        self._source = traces.follow(Follow(**wanted), Caller(name="test", realm=realm))
         self._done = Deferred.fromCoroutine(self._read())
 
     async def _read(self) -> None:
@@ -84,12 +84,12 @@ class TraceTests(ApiCase):
         self.assertNotIn("hunter2", str(following.seen))
 
     def test_names_of_a_key_apply_to_queue_and_procedure(self):
-        caller = Caller(who="test", may=permissions_for(Permit(subscribe=("public.*",)), ""))
+        caller = Caller(name="test", name_permissions=permissions_for(Permit(subscribe=("public.*",)), ""))
         subscriber = TraceSubscriber(Follow(), caller, self.core.hub)
         for field in (kinds.QUEUE, kinds.PROCEDURE):
             for target, shown in (("public.in", True), ("secret.in", False)):
                 push = Message(kinds.PUSH, "public.job", fields={field: target})
-                self.assertIs(subscriber.wants("default", push, "ann", "s"), shown)
+                self.assertIs(subscriber.matches_sender("default", push, "ann", "s"), shown)
 
     def test_trace_id_comes_from_traceparent(self):
         """What OpenTelemetry calls the same message; nothing for what is no ``traceparent``."""
@@ -157,7 +157,7 @@ class TraceTests(ApiCase):
         hub = self.core.hub
         self.assertFalse(any(getattr(hub, name) for name in SEAMS))
         first, second = self.follow(), self.follow()
-        self.assertRaises(LimitExceeded, self.traces.follow, Follow(), Caller(who="third"))
+        self.assertRaises(LimitExceeded, self.traces.follow, Follow(), Caller(name="third"))
         first.stop()
         self.assertIsNotNone(hub.on_accepted)
         second.stop()

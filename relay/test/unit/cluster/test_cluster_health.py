@@ -136,7 +136,7 @@ class ClusterHealthTests(SynchronousTestCase):
         rows = []
         for node in (1, 3):
             server = HistoryServer(self.cluster.nodes[node].history, None, lambda who, version, then: then())
-            server.far_read(1, (0, HistoryQuery("r", "c", limit=10)), lambda row, error: rows.append(row))
+            server.handle_read(1, (0, HistoryQuery("r", "c", limit=10)), lambda row, error: rows.append(row))
             self.cluster.groups.run(1.0)
         pages = [page_of(msgspec.msgpack.decode(msgspec.msgpack.encode(row), type=PageRow), None) for row in rows]
         self.assertEqual(([each.stale for each in pages], len(rows[0])), ([False, True], 7))

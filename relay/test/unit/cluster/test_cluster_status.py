@@ -29,7 +29,7 @@ def view(node: str, link: dict[str, Any] | None = None, **slots: Any) -> View:
 
 def status(first: View, *missing: Missing) -> ClusterStatus:
     """With two nodes that are well."""
-    return ClusterStatus(views=(first, view("2"), view("3")), missing=missing).settled()
+    return ClusterStatus(views=(first, view("2"), view("3")), missing=missing).finalized()
 
 
 class Verdicts(SynchronousTestCase):

@@ -11,7 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from relay.cluster.coordination import heartbeat_elections
-from relay.cluster.coordination.candidacy import BUSY, ON_DUTY, OUT, STANDBY
+from relay.cluster.coordination.candidacy import BUSY, ELECTED, OUT, STANDBY
 from relay.cluster.coordination.heartbeat_elections import HeartbeatElections
 from relay.cluster.coordination.raft_elections import POLL_INTERVAL_S, RaftElections
 from relay.cluster.kv.commands import CloseSession
@@ -51,7 +51,7 @@ class RaftElectionTests(SynchronousTestCase):
         first, second = self.campaign(1), self.campaign(2)
         self.assertEqual((first.state, second.state), (BUSY, BUSY))
         self.cluster.run(0.1)
-        self.assertEqual((first.state, second.state), (ON_DUTY, STANDBY))
+        self.assertEqual((first.state, second.state), (ELECTED, STANDBY))
         self.assertEqual((first.duty, second.duty), ("n1", "n1"))
         self.assertIsNone(second.token)
 
@@ -60,7 +60,7 @@ class RaftElectionTests(SynchronousTestCase):
         some = [self.campaign(node, f"job.{n}") for n in range(20) for node in (n % 3 + 1, (n + 1) % 3 + 1)]
         self.cluster.run(0.2)
         for pair in zip(some[::2], some[1::2], strict=True):
-            self.assertEqual(sorted(each.state for each in pair), [ON_DUTY, STANDBY])
+            self.assertEqual(sorted(each.state for each in pair), [ELECTED, STANDBY])
 
     def test_failing_callback_harms_no_other_candidate(self) -> None:
         """A candidate whose own code fails harms no other one, of this node either."""
@@ -71,7 +71,7 @@ class RaftElectionTests(SynchronousTestCase):
         bad = self.elections[1].campaign("bad", fail)
         good = self.campaign(1)
         self.clock.pump([0.05] * 20)
-        self.assertEqual((bad.state, good.state), (ON_DUTY, ON_DUTY))
+        self.assertEqual((bad.state, good.state), (ELECTED, ELECTED))
         self.assertTrue(self.flushLoggedErrors(SystemExit))
 
     def test_resigning_hands_over_within_100_ms(self) -> None:
@@ -82,7 +82,7 @@ class RaftElectionTests(SynchronousTestCase):
         began_s = self.clock.seconds()
         first.give_up()
         self.assertEqual(first.state, OUT)
-        while second.state != ON_DUTY:
+        while second.state != ELECTED:
             self.assertLess(self.clock.seconds() - began_s, GIVE_UP_S)
             self.clock.advance(0.001)
         tokens.append(second.token)
@@ -99,7 +99,7 @@ class RaftElectionTests(SynchronousTestCase):
         first.give_up()
         again = self.campaign(1)
         self.cluster.run(0.3)
-        self.assertEqual((second.state, again.state, first.state), (ON_DUTY, STANDBY, OUT))
+        self.assertEqual((second.state, again.state, first.state), (ELECTED, STANDBY, OUT))
 
     def test_crashed_leader_is_replaced_after_lease(self) -> None:
         """The lease of a node that is gone ends by the leader's time, not before it is over; then the next follows."""
@@ -107,15 +107,15 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.run(0.1)
         second = self.campaign(2)
         self.cluster.run(0.1)
-        self.assertEqual((first.state, second.state), (ON_DUTY, STANDBY))
+        self.assertEqual((first.state, second.state), (ELECTED, STANDBY))
         self.cluster.cut.add(3)
         self.cluster.run(1.0)
         self.assertEqual(second.state, STANDBY)
-        while second.state != ON_DUTY:
+        while second.state != ELECTED:
             self.assertLess(self.clock.seconds(), 10)
             self.clock.advance(0.01)
             # The one that is cut off does not believe to be on duty any more when the other is.
-            self.assertFalse(first.state == second.state == ON_DUTY)
+            self.assertFalse(first.state == second.state == ELECTED)
         self.assertEqual(first.state, BUSY)
 
     def test_returning_node_rejoins_at_the_end(self) -> None:
@@ -129,7 +129,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.cut.clear()
         self.cluster.spread()
         self.cluster.run(2.0)
-        self.assertEqual((first.state, second.state), (STANDBY, ON_DUTY))
+        self.assertEqual((first.state, second.state), (STANDBY, ELECTED))
 
     def test_raft_leader_change_keeps_elected_leader(self) -> None:
         """A change of the group's leader, and a while without any, changes no duty while leases last."""
@@ -140,7 +140,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.cluster.run(0.7)
         self.cluster.lead(2)
         self.cluster.run(5.0)
-        self.assertEqual((first.state, first.token, second.state), (ON_DUTY, token, STANDBY))
+        self.assertEqual((first.state, first.token, second.state), (ELECTED, token, STANDBY))
 
     def test_long_outage_suspends_leadership(self) -> None:
         """Longer than the lease without a leader: nobody can say who is on duty; then it is the same one again."""
@@ -152,9 +152,9 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual((first.state, first.token), (BUSY, None))
         self.cluster.lead(2)
         self.cluster.run(1.5)
-        self.assertEqual((first.state, first.token, second.state), (ON_DUTY, token, STANDBY))
+        self.assertEqual((first.state, first.token, second.state), (ELECTED, token, STANDBY))
         self.cluster.run(10.0)
-        self.assertEqual((first.state, first.token), (ON_DUTY, token))
+        self.assertEqual((first.state, first.token), (ELECTED, token))
 
     def test_suspended_leader_does_not_assume_leadership(self) -> None:
         """Who slept does not believe to be on duty any more when it wakes up, until the state has said so again."""
@@ -162,12 +162,12 @@ class RaftElectionTests(SynchronousTestCase):
         keys = self.cluster.keys[1]
         candidacy = RaftElections(keys, "sleeper", 2.0, asleep=lambda: slept_s[0]).campaign("job", lambda _: None)
         self.cluster.run(0.3)
-        self.assertEqual(candidacy.state, ON_DUTY)
+        self.assertEqual(candidacy.state, ELECTED)
         slept_s[0] = 3600.0
         self.clock.advance(POLL_INTERVAL_S)
         self.assertEqual(candidacy.state, BUSY)
         self.cluster.run(1.0)
-        self.assertEqual(candidacy.state, ON_DUTY)
+        self.assertEqual(candidacy.state, ELECTED)
 
     def test_former_candidate_releases_lease(self) -> None:
         """A node that is no candidate any more keeps no lease, and can become one again."""
@@ -178,7 +178,7 @@ class RaftElectionTests(SynchronousTestCase):
         self.assertEqual(len(self.cluster.members[2].machine.state.leases), 0)
         candidacy = self.campaign(1)
         self.cluster.run(0.1)
-        self.assertEqual(candidacy.state, ON_DUTY)
+        self.assertEqual(candidacy.state, ELECTED)
 
     def test_lost_replies_do_not_change_result(self) -> None:
         """Answers and proposals that are lost change nothing in the end."""
@@ -186,13 +186,13 @@ class RaftElectionTests(SynchronousTestCase):
         first = self.campaign(1)
         self.cluster.lose_proposals = 1
         self.cluster.run(1.0)
-        self.assertEqual(first.state, ON_DUTY)
+        self.assertEqual(first.state, ELECTED)
         self.cluster.lose_answers = 1
         first.give_up()
         self.cluster.run(0.5)
         second = self.campaign(2)
         self.cluster.run(0.5)
-        self.assertEqual(second.state, ON_DUTY)
+        self.assertEqual(second.state, ELECTED)
 
     def test_snapshot_refreshes_election_state(self) -> None:
         """A state that came as a snapshot is looked at anew."""
@@ -206,7 +206,7 @@ class RaftElectionTests(SynchronousTestCase):
         second_group.applied = len(self.cluster.log)
         self.cluster.cut.clear()
         self.cluster.run(0.1)
-        self.assertEqual(second.state, ON_DUTY)
+        self.assertEqual(second.state, ELECTED)
 
     def test_stopping_node_hands_over_leadership(self) -> None:
         """A node that stops hands everything over and ends its lease."""
@@ -215,7 +215,7 @@ class RaftElectionTests(SynchronousTestCase):
         stopped: list[object] = []
         self.elections[1].stop().addBoth(stopped.append)
         self.cluster.run(0.1)
-        self.assertEqual((first.state, second.state, stopped), (OUT, ON_DUTY, [None]))
+        self.assertEqual((first.state, second.state, stopped), (OUT, ELECTED, [None]))
         self.assertEqual(len(self.cluster.members[2].machine.state.leases), 1)
 
     def test_invalid_candidacies_are_refused(self) -> None:
@@ -234,7 +234,7 @@ class RaftElectionTests(SynchronousTestCase):
         for session in self.cluster.members[1].machine.state.sessions.all():
             self.background(self.cluster.keys[2].execute(CloseSession(session.id)))
         self.cluster.run(4.0)
-        self.assertEqual(first.state, ON_DUTY)
+        self.assertEqual(first.state, ELECTED)
 
     def background(self, coroutine: Any) -> None:
         """Run a coroutine whose refusal does not matter."""
@@ -283,10 +283,10 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.run_for(1.0)
         self.assertEqual(self.states(some), [BUSY, BUSY])
         self.run_for(1.5)
-        self.assertEqual(self.states(some), [ON_DUTY, STANDBY])
+        self.assertEqual(self.states(some), [ELECTED, STANDBY])
         late = self.elections["a"].campaign("job", id)
         self.run_for(5)
-        self.assertEqual(self.states([*some, late]), [ON_DUTY, STANDBY, STANDBY])
+        self.assertEqual(self.states([*some, late]), [ELECTED, STANDBY, STANDBY])
 
     def test_resigning_hands_over_within_100_ms(self) -> None:
         """Giving up is told, the next does not wait for a time-out: it is on duty within 100 ms."""
@@ -295,11 +295,11 @@ class HeartbeatElectionTests(SynchronousTestCase):
         some[0].give_up()
         self.assertEqual(some[0].state, OUT)
         began_s = self.clock.seconds()
-        while some[1].state != ON_DUTY:
+        while some[1].state != ELECTED:
             self.assertLess(self.clock.seconds() - began_s, GIVE_UP_S)
             self.clock.advance(0.001)
         self.run_for(3)
-        self.assertEqual(self.states(some), [OUT, ON_DUTY, STANDBY])
+        self.assertEqual(self.states(some), [OUT, ELECTED, STANDBY])
 
     def test_silent_leader_is_replaced(self) -> None:
         """One who is not heard any more is succeeded."""
@@ -307,7 +307,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         self.run_for(3)
         self.part("a")
         self.run_for(3)
-        self.assertEqual(self.states(some[1:]), [ON_DUTY, STANDBY])
+        self.assertEqual(self.states(some[1:]), [ELECTED, STANDBY])
 
     def test_partition_has_two_leaders_until_healed(self) -> None:
         """As documented: under a partition two are on duty. When it ends, one steps back and tokens have grown."""
@@ -316,10 +316,10 @@ class HeartbeatElectionTests(SynchronousTestCase):
         before: Any = some[0].token
         self.part("a")
         self.run_for(3)
-        self.assertEqual(self.states(some), [ON_DUTY, ON_DUTY, STANDBY])
+        self.assertEqual(self.states(some), [ELECTED, ELECTED, STANDBY])
         self.part()
         self.run_for(2)
-        self.assertEqual(self.states(some), [STANDBY, ON_DUTY, STANDBY])
+        self.assertEqual(self.states(some), [STANDBY, ELECTED, STANDBY])
         self.assertGreater(some[1].token, before)
 
     def test_garbage_is_protocol_error(self) -> None:
@@ -343,7 +343,7 @@ class HeartbeatElectionTests(SynchronousTestCase):
         for number in range(5):
             beat = heartbeat_elections.CandidateHeartbeat(1, "job", f"other{number}", 0, "busy")
             self.elections["a"].receive(msgspec.msgpack.encode(beat))
-        self.assertEqual(len(self.elections["a"]._elections["job"].others), 2)
+        self.assertEqual(len(self.elections["a"]._elections["job"].rivals), 2)
         self.assertEqual(candidacy.state, BUSY)
 
     def test_stop_leaves_nothing_pending(self) -> None:

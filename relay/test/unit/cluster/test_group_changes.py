@@ -231,7 +231,7 @@ class SnapshotTests(SynchronousTestCase):
         self.assertEqual(numbers.count(0), 2)
         cluster.run(0.1)
         assert leader.groups is not None and behind.groups is not None
-        self.assertEqual((leader.groups.turn.sending, behind.groups.turn.receiving), (0, 0))
+        self.assertEqual((leader.groups.batcher.sending, behind.groups.batcher.receiving), (0, 0))
 
     def test_snapshot_is_resent_after_receiver_crash(self):
         """One that dies while it receives comes back without it, and gets it then."""
@@ -248,8 +248,8 @@ class SnapshotTests(SynchronousTestCase):
         """A snapshot that is still being taken when the leader's later one arrives does not take its place."""
         cluster, leader, behind = self.lagging()
         cluster.restart(behind.node)
-        taking = behind.groups.snapshots[1].taking  # type: ignore[union-attr]  # it runs
-        background = behind.groups.turn.stores.background  # type: ignore[union-attr]  # as above
+        taking = behind.groups.snapshots[1].builder  # type: ignore[union-attr]  # it runs
+        background = behind.groups.batcher.stores.background  # type: ignore[union-attr]  # as above
         self.fill(cluster, leader, 1)
         slow: list[Any] = []
         object.__setattr__(taking._stores, "background", lambda work, done: slow.append((work, done)))
@@ -263,7 +263,7 @@ class SnapshotTests(SynchronousTestCase):
             background(work, done)
         cluster.run(1.0)
         self.assertEqual(taking.newest_index, newest)
-        self.assertIsNone(taking._taking)
+        self.assertIsNone(taking._waiters)
 
     def test_invalid_chunks_are_ignored_or_rejected(self):
         """Chunks without their beginning are ignored, a first one without its message is no frame of ours."""
@@ -360,7 +360,7 @@ class InboundTests(SynchronousTestCase):
         """A message for a group that is not here is counted, and the link stays."""
         assert self.groups is not None
         self.groups.received(2, encode_raft([raft_part(77, encode_message(Message(MSG_APP_RESP, 1, 2, 5)))]))
-        self.groups.received(2, frames.encode_beats([Heartbeat(77, 1, 0, b"", False)]))
+        self.groups.received(2, frames.encode_heartbeats([Heartbeat(77, 1, 0, b"", False)]))
         self.assertEqual(self.groups.inbound.unknown, 2)
 
     @given(st.integers(0, 9), st.binary(max_size=64))

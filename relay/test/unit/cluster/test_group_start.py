@@ -271,12 +271,12 @@ class IdentityTests(SynchronousTestCase):
     def test_identity_persists(self):
         """It is made once, and comes back with all it knows."""
         first = self.load()
-        first.meet(2, b"2" * 16)
-        first.found((2, 1))
-        first.use()
+        first.record_peer(2, b"2" * 16)
+        first.record_founders((2, 1))
+        first.mark_used()
         second = self.load()
         self.assertEqual(second, first)
-        self.assertEqual((second.founders, second.known, second.used), ((1, 2), {2: b"2" * 16}, True))
+        self.assertEqual((second.founders, second.peer_incarnations, second.used), ((1, 2), {2: b"2" * 16}, True))
 
     def test_names_are_durable(self):
         """The names of the directory and of those above it are synced before the file is made, and only then."""
@@ -316,7 +316,7 @@ class IdentityTests(SynchronousTestCase):
     def test_wiped_node_is_refused(self):
         """Who comes back with another directory is refused; the same one, and strangers, are not."""
         identity = self.load()
-        identity.meet(3, b"3" * 16)
+        identity.record_peer(3, b"3" * 16)
         self.assertIn("new id", identity.refusal(3, b"4" * 16))
         self.assertEqual(identity.refusal(3, b"3" * 16), "")
         self.assertEqual(identity.refusal(4, b"4" * 16), "")
@@ -324,7 +324,7 @@ class IdentityTests(SynchronousTestCase):
     def test_known_nodes_are_limited(self):
         """So many nodes are remembered, and no more are let in."""
         identity = self.load()
-        identity.known = dict.fromkeys(range(2, KNOWN_MAX + 2), b"x" * 16)
+        identity.peer_incarnations = dict.fromkeys(range(2, KNOWN_MAX + 2), b"x" * 16)
         self.assertIn("known", identity.refusal(1000, b"x" * 16))
 
 
@@ -339,7 +339,7 @@ class ProposalTests(SynchronousTestCase):
     def add(self, *numbers: int) -> list[Any]:
         for number in numbers:
             self.proposals.add(b"x", partial(self.note, number), 0)
-        return self.proposals.take(1 << 20)[1]
+        return self.proposals.pop_batch(1 << 20)[1]
 
     def note(self, number: int, result: Any, error: Any) -> None:
         self.told.append((number, result, error.outcome if error is not None else ""))
@@ -356,7 +356,7 @@ class ProposalTests(SynchronousTestCase):
 
     def test_block_is_applied_in_any_pieces(self):
         """A block is applied in any number of pieces, with others' entries around it."""
-        self.proposals.placed(5, 2, self.add(1, 2, 3), 0)
+        self.proposals.appended(5, 2, self.add(1, 2, 3), 0)
         self.apply(3, 1, 2, 2)
         self.assertEqual(self.told, [(1, "r5", "")])
         self.apply(6, 2)
@@ -366,29 +366,29 @@ class ProposalTests(SynchronousTestCase):
 
     def test_replaced_entry_is_not_done(self):
         """Another term's entry at its index: not done; the beginning may be kept all the same."""
-        self.proposals.placed(5, 2, self.add(1, 2, 3), 0)
+        self.proposals.appended(5, 2, self.add(1, 2, 3), 0)
         self.apply(5, 2, 3, 3)
         self.assertEqual(self.told, [(1, "r5", ""), (2, None, "not_done"), (3, None, "not_done")])
 
     def test_blocks_of_two_leaders_may_overlap(self):
         """A block of an earlier leadership, and one of a later leader at the same indexes."""
-        self.proposals.placed(5, 2, self.add(1, 2), 0)
+        self.proposals.appended(5, 2, self.add(1, 2), 0)
         number = self.proposals.forwarded(9, self.add(3), 0)
-        self.proposals.answered(number, 5, 3, 4, 0)
+        self.proposals.leader_responded(number, 5, 3, 4, 0)
         self.apply(5, 3, 3)
         self.assertEqual(sorted(self.told), [(1, None, "not_done"), (2, None, "not_done"), (3, "r5", "")])
 
     def test_late_response_gives_unknown_outcome(self):
         """The place is told after it was applied: the result is gone, the outcome unknown."""
         number = self.proposals.forwarded(9, self.add(1), 0)
-        self.proposals.answered(number, 5, 3, 5, 0)
-        self.proposals.answered(number, 6, 3, 5, 0)
+        self.proposals.leader_responded(number, 5, 3, 5, 0)
+        self.proposals.leader_responded(number, 6, 3, 5, 0)
         self.tell()
         self.assertEqual(self.told, [(1, None, "unknown")])
 
     def test_entries_skipped_by_snapshot_are_unknown(self):
         """A snapshot over them: unknown up to its index, the rest go on."""
-        self.proposals.placed(5, 2, self.add(1, 2, 3), 0)
+        self.proposals.appended(5, 2, self.add(1, 2, 3), 0)
         self.proposals.skipped(6)
         self.tell()
         self.apply(7, 2)
@@ -398,7 +398,7 @@ class ProposalTests(SynchronousTestCase):
         """They are taken up to a size, but at least one."""
         for size in (5, 6, 100, 1):
             self.proposals.add(b"x" * size, lambda result, error: None, 0)
-        taken = [[len(data) for data in self.proposals.take(11)[0]] for _ in range(3)]
+        taken = [[len(data) for data in self.proposals.pop_batch(11)[0]] for _ in range(3)]
         self.assertEqual(taken, [[5, 6], [100], [1]])
 
 
@@ -413,29 +413,29 @@ class ReadTests(SynchronousTestCase):
         """What came before a request is served by it; what came after waits for the next."""
         first, second = object(), object()
         self.reads.add(first, 0)  # type: ignore[arg-type]  # only carried
-        context = self.reads.ask(0, 6)
+        context = self.reads.start_request(0, 6)
         assert context is not None
         self.reads.add(second, 0)  # type: ignore[arg-type]  # as above
-        self.assertIsNone(self.reads.ask(1, 6))
-        self.reads.answered(context, 5, 1)
+        self.assertIsNone(self.reads.start_request(1, 6))
+        self.reads.index_received(context, 5, 1)
         self.reads.applied(4)
         self.assertEqual(self.outcomes, [])
         self.reads.applied(5)
         self.assertEqual(self.outcomes, [(first, None, None)])
-        self.assertNotEqual(self.reads.ask(2, 6), context)
+        self.assertNotEqual(self.reads.start_request(2, 6), context)
 
     def test_stale_responses_serve_no_reads(self):
         """The answer to an earlier request, or to another life of the process, serves nothing."""
         self.reads.add(object(), 0)  # type: ignore[arg-type]  # as above
-        context = self.reads.ask(0, 6)
+        context = self.reads.start_request(0, 6)
         assert context is not None
-        self.assertNotEqual(self.reads.ask(6, 6), context)
-        self.reads.answered(context, 5, 6)
+        self.assertNotEqual(self.reads.start_request(6, 6), context)
+        self.reads.index_received(context, 5, 6)
         other = PendingReads([], boot=8)
         other.add(object(), 0)  # type: ignore[arg-type]  # as above
-        foreign = other.ask(0, 6)
+        foreign = other.start_request(0, 6)
         assert foreign is not None
-        self.reads.answered(foreign, 5, 6)
+        self.reads.index_received(foreign, 5, 6)
         self.reads.applied(5)
         self.assertEqual(self.outcomes, [])
 
@@ -443,7 +443,7 @@ class ReadTests(SynchronousTestCase):
         """Asking again does not prolong the wait."""
         self.reads.add(object(), 0)  # type: ignore[arg-type]  # as above
         for tick in (0, 6, 12):
-            self.reads.ask(tick, 6)
+            self.reads.start_request(tick, 6)
         self.reads.expire(1)
         self.assertEqual((len(self.outcomes), self.reads.count), (1, 0))
 

@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from relay.cluster.links import frames
-from relay.cluster.links.frames import BULK, Heartbeat, decode_beats
+from relay.cluster.links.frames import BULK, Heartbeat, decode_heartbeats
 from relay.errors import BadBody, Conflict, DeadlineExceeded, Full, RelayError, Unavailable
 from relay.interfaces import IRaftGroup, IRaftReceiver, IRaftTransport, IStateMachine
 from relay.test.support.clusters.group_cluster import GroupCluster, ListMachine, Member, others
@@ -248,11 +248,11 @@ class QuietTests(SynchronousTestCase):
     def beats(self, cluster: GroupCluster, seconds: float) -> list[list[Heartbeat]]:
         before = len(cluster.frames)
         cluster.run(seconds)
-        return [decode_beats(frame) for *_, frame in cluster.frames[before:] if frame[0] == frames.BEATS]
+        return [decode_heartbeats(frame) for *_, frame in cluster.frames[before:] if frame[0] == frames.HEARTBEATS]
 
     def test_heartbeats_are_coalesced_per_node(self):
         """Heartbeats of all groups to a node are one frame a tick."""
-        cluster = GroupCluster(numbers=range(1, 21), quiet_ticks=10_000, spread_ticks=10_000)
+        cluster = GroupCluster(numbers=range(1, 21), quiet_ticks=10_000, balance_ticks=10_000)
         for number in range(1, 21):
             cluster.elect(number)
         cluster.run(0.2)
@@ -262,12 +262,12 @@ class QuietTests(SynchronousTestCase):
 
     def test_idle_groups_stop_ticking(self):
         """Idle groups stop: only the nodes' own beats are left, and no ticks."""
-        cluster = GroupCluster(numbers=range(1, 11), spread_ticks=10_000)
+        cluster = GroupCluster(numbers=range(1, 11), balance_ticks=10_000)
         cluster.run(3.0)
         for member in cluster.running():
             self.assertTrue(all(member.group(number).status().quiet for number in range(1, 11)))
             assert member.groups is not None
-            self.assertEqual(member.groups.turn.active, {})
+            self.assertEqual(member.groups.batcher.active, {})
         self.assertEqual({len(each) for each in self.beats(cluster, 1.0)}, {0})
 
     def test_idle_group_holds_no_elections(self):
@@ -346,7 +346,7 @@ class LeaderTests(SynchronousTestCase):
 
     def test_stopping_node_transfers_all_leadership(self):
         """A node that is about to stop hands over all it leads."""
-        cluster = GroupCluster(numbers=range(1, 7), spread_ticks=10_000)
+        cluster = GroupCluster(numbers=range(1, 7), balance_ticks=10_000)
         for number in range(1, 7):
             cluster.elect(number)
         leader = cluster.elect()
@@ -370,7 +370,7 @@ class LeaderTests(SynchronousTestCase):
 
     def test_leadership_is_spread_evenly(self):
         """Leaderships are spread evenly over the nodes that run."""
-        cluster = GroupCluster(numbers=range(1, 13), spread_ticks=10)
+        cluster = GroupCluster(numbers=range(1, 13), balance_ticks=10)
         for node in (2, 3):
             cluster.kill(node)
             cluster.restart(node)
@@ -384,12 +384,12 @@ class LeaderTests(SynchronousTestCase):
         leader = cluster.elect()
         cluster.run(0.1)
         candidate, voter = others(cluster, leader)
-        raft = candidate.groups.turn.replicas[1].raw.raft
+        raft = candidate.groups.batcher.replicas[1].raw.raft
         term = raft.term
         cluster.delay_s = lambda lane, frame: 0.065
         for each in (candidate, voter):
             cluster.cut(leader.node, each.node)
-        voter.groups.turn.replicas[1].raw.forget_leader()
+        voter.groups.batcher.replicas[1].raw.forget_leader()
         candidate.groups.unreachable(leader.node)
         cluster.run(0.4)
         self.assertEqual((raft.lead, raft.term), (candidate.node, term + 1))
@@ -405,5 +405,5 @@ class LeaderTests(SynchronousTestCase):
         for _ in range(10):
             groups.unreachable(leader.node)
             cluster.run(0.01)
-            groups.turn.replicas[1].raw.raft.lead = leader.node
+            groups.batcher.replicas[1].raw.raft.lead = leader.node
         self.assertLessEqual(groups.campaigns.started, groups.options.campaigns)

@@ -10,7 +10,7 @@ from zope.interface.verify import verifyObject
 
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv import commands as c
-from relay.cluster.kv.elections import decode_duty, duty_key
+from relay.cluster.kv.elections import decode_leader, leader_key
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.kv.snapshot import BadSnapshot
 from relay.cluster.raft.types import Entry
@@ -163,10 +163,10 @@ class LeaseTests(MachineTests):
         self.put("a", lease=lease)
         self.put("b", lease=lease)
         leases = self.machine.state.leases
-        self.assertTrue(leases.wants_time(0))
+        self.assertTrue(leases.needs_time_command(0))
         self.do(c.AdvanceTime(50_000))
-        self.assertFalse(leases.wants_time(50_999))
-        self.assertTrue(leases.wants_time(51_000))
+        self.assertFalse(leases.needs_time_command(50_999))
+        self.assertTrue(leases.needs_time_command(51_000))
         self.do(c.AdvanceTime(50_999))
         self.assertEqual(self.do(c.KeepAlive((lease, 77))).ids, (77,))
         self.do(c.AdvanceTime(51_500))
@@ -174,7 +174,7 @@ class LeaseTests(MachineTests):
         self.assertEqual(self.keys(), ["a", "b"])
         self.assertEqual(self.do(c.AdvanceTime(52_500)).revision, 3)
         self.assertEqual((self.keys(), len(leases)), ([], 0))
-        self.assertFalse(leases.wants_time(10**9))
+        self.assertFalse(leases.needs_time_command(10**9))
 
     def test_time_never_goes_back(self) -> None:
         """A leader whose clock is behind ends nothing, and takes no time away."""
@@ -303,10 +303,10 @@ class BallotTests(MachineTests):
 
     def duty(self, election: str = "job") -> tuple[str, tuple[int, int]] | None:
         """Who, with what token."""
-        pair = self.machine.state.keys.get(duty_key(election))
+        pair = self.machine.state.keys.get(leader_key(election))
         if pair is None:
             return None
-        found = decode_duty(pair.value)
+        found = decode_leader(pair.value)
         return found.candidate, found.token
 
     def test_candidates_lead_in_order(self) -> None:
@@ -392,7 +392,7 @@ class SnapshotTests(MachineTests):
     def test_watchers_are_notified_of_restore(self) -> None:
         """Who watches is told of a replaced state."""
         told: list[Any] = []
-        self.machine.changed = told.append
+        self.machine.on_change = told.append
         self.machine.restore(list(self.machine.snapshot()))
         self.assertEqual(told, [None])
 

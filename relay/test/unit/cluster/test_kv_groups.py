@@ -7,14 +7,14 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.coordination.candidacy import BUSY, ON_DUTY, STANDBY
+from relay.cluster.coordination.candidacy import BUSY, ELECTED, STANDBY
 from relay.cluster.coordination.heartbeat_elections import HeartbeatElections
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.raft_elections import RaftElections
 from relay.cluster.kv.commands import Compare, Grant, Limits, Put, Txn
 from relay.cluster.kv.machine import KeyValueMachine
-from relay.cluster.links.frames import PLACED, encode_raft, encode_said, raft_part
+from relay.cluster.links.frames import PROPOSE_RESPONSE, encode_broadcast, encode_raft, raft_part
 from relay.cluster.raft.codec import encode_message
 from relay.cluster.raft.types import MSG_READ_INDEX, MSG_VOTE, Entry, Message
 from relay.errors import RelayError, RemoteProtocolError
@@ -88,7 +88,7 @@ class GroupTests(SynchronousTestCase):
                 self.found()
             node = self.others[0]
             self.wait(self.put(node, "first"))
-            self.cluster.delay_s = lambda lane, frame: 10.0 if frame[0] == PLACED else group_cluster.STEP_S
+            self.cluster.delay_s = lambda lane, frame: 10.0 if frame[0] == PROPOSE_RESPONSE else group_cluster.STEP_S
             waiting = [self.put(node, f"k{number:03}") for number in range(20)]
             self.cluster.run(delay_ms / 1000)
             self.cluster.kill(self.leader)
@@ -129,11 +129,11 @@ class GroupTests(SynchronousTestCase):
             candidacies.append(RaftElections(self.keys[node], f"n{node}").campaign("job", lambda _: None))
             self.cluster.until(lambda: candidacies[-1].state != BUSY)
         first, second = candidacies
-        self.assertEqual((first.state, second.state), (ON_DUTY, STANDBY))
+        self.assertEqual((first.state, second.state), (ELECTED, STANDBY))
         token = first.token
         began_s = self.cluster.clock.seconds()
         first.give_up()
-        self.cluster.until(lambda: second.state == ON_DUTY)
+        self.cluster.until(lambda: second.state == ELECTED)
         self.assertLess(self.cluster.clock.seconds() - began_s, GIVE_UP_S)
         self.assertGreater(second.token, token)
 
@@ -143,27 +143,27 @@ class GroupTests(SynchronousTestCase):
         for node in (1, 2, 3):
             groups = self.cluster[node].groups
             assert groups is not None
-            elections = HeartbeatElections(f"n{node}", self.cluster.clock_of(self.cluster[node]), groups.say)
-            groups.hear(elections.receive)
+            elections = HeartbeatElections(f"n{node}", self.cluster.clock_of(self.cluster[node]), groups.broadcast)
+            groups.set_broadcast_handler(elections.receive)
             candidacies.append(elections.campaign("job", lambda _: None))
-        self.cluster.until(lambda: [each.state for each in candidacies] == [ON_DUTY, STANDBY, STANDBY])
+        self.cluster.until(lambda: [each.state for each in candidacies] == [ELECTED, STANDBY, STANDBY])
         began_s = self.cluster.clock.seconds()
         candidacies[0].give_up()
-        self.cluster.until(lambda: candidacies[1].state == ON_DUTY)
+        self.cluster.until(lambda: candidacies[1].state == ELECTED)
         self.assertLess(self.cluster.clock.seconds() - began_s, GIVE_UP_S)
         third = self.cluster[3].groups
         assert third is not None
-        self.assertRaises(RemoteProtocolError, third.received, 1, encode_said(b"nonsense"))
+        self.assertRaises(RemoteProtocolError, third.received, 1, encode_broadcast(b"nonsense"))
 
     def test_successor_waits_for_crashed_leaders_lease(self) -> None:
         """The one on duty and the leader die together: the next is on duty once the lease is over, not before."""
         old = RaftElections(self.keys[self.leader], "old", 2.0).campaign("job", lambda _: None)
-        self.cluster.until(lambda: old.state == ON_DUTY)
+        self.cluster.until(lambda: old.state == ELECTED)
         new = RaftElections(self.keys[self.others[0]], "new", 2.0).campaign("job", lambda _: None)
         self.cluster.until(lambda: new.state == STANDBY)
         killed_s = self.cluster.clock.seconds()
         self.cluster.kill(self.leader)
-        self.cluster.until(lambda: new.state == ON_DUTY)
+        self.cluster.until(lambda: new.state == ELECTED)
         self.assertGreater(self.cluster.clock.seconds() - killed_s, 1.0)  # a third of it may have been over
 
     def test_former_leader_forwards_reads(self) -> None:

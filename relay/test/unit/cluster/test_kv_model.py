@@ -242,7 +242,7 @@ class ModelTests(SynchronousTestCase):
         limits = c.Limits(history_events_max=kept)
         machine.apply([Entry(index=1, term=1, data=c.encode(c.Command(c.SetLimits(limits))))])
         seen: list[c.Event] = []
-        machine.changed = lambda events: seen.extend(events or [])
+        machine.on_change = lambda events: seen.extend(events or [])
         for index, command in enumerate(FIRST + given_commands, 2):
             machine.apply([Entry(index=index, term=1, data=c.encode(command))])
         history = machine.state.keys.history

@@ -50,7 +50,7 @@ class PublishTests(MessageTestCase):
         messages = self.cluster(2).messages[1]
         verifyObject(IRemoteNodes, messages.delivery)
         verifyObject(IDirectory, messages.announcements)
-        verifyObject(ILocalNode, messages.here)
+        verifyObject(ILocalNode, messages.local_node)
         verifyObject(IRaftReceiver, messages.peers)
         verifyObject(IRaftTransport, self.all.transports[1])
 
@@ -426,14 +426,14 @@ class LinkTests(MessageTestCase):
         cluster.settle(1.5)
         cluster.transports[2].held.clear()
         cluster.settle(1.5)
-        self.assertEqual(cluster.messages[1].directory.places, {})
+        self.assertEqual(cluster.messages[1].directory.realms, {})
 
     def check_directories(self) -> None:
         """What each node knows of each other is what that one has."""
         for messages in self.all.messages.values():
             for neighbour in messages.peers.all:
                 theirs = self.all.messages[neighbour.node].interest
-                self.assertEqual(neighbour.known.bits, theirs.bits)
+                self.assertEqual(neighbour.interest.bits, theirs.bits)
 
     def test_congestion_keeps_the_latest_message_for_each_target(self):
         cluster = self.cluster(2, queue_bytes_max=10_000)

@@ -147,7 +147,7 @@ class Ways(SynchronousTestCase):
         world.delay_s[1, 2] = 0.05
         world.run(15)
         self.assertTrue(world.reaches(1, 2))
-        self.assertEqual([(each.routes.passed, each.lost) for each in world.nodes.values()], [(0, [])] * 3)
+        self.assertEqual([(each.routes.forwarded, each.lost) for each in world.nodes.values()], [(0, [])] * 3)
         self.assertApproximates(world.nodes[2].routes.route(1).cost_us, 60_000, 11_000)
 
     def test_lost_link_is_routed_around(self):
@@ -242,7 +242,7 @@ class Ways(SynchronousTestCase):
         self.assertFalse(world.reaches(1, 3))
         world.full.clear()
         self.assertFalse(world.reaches(1, 3))
-        self.assertEqual((world.nodes[1].lost, world.nodes[2].routes.not_passed), ([3], 1))
+        self.assertEqual((world.nodes[1].lost, world.nodes[2].routes.forward_drops), ([3], 1))
         self.assertTrue(world.reaches(1, 3))
 
     def test_paths_deliver_in_order_under_random_faults(self):
@@ -264,7 +264,7 @@ class Ways(SynchronousTestCase):
             world.full.clear()
             world.link(*pairs)
             world.run(10, 0.1)
-            self.assertGreater(sum(each.routes.passed for each in world.nodes.values()), 0)
+            self.assertGreater(sum(each.routes.forwarded for each in world.nodes.values()), 0)
             for source, target in pairs:
                 self.assertTrue(world.reaches(source, target), (seed, source, target))
                 for before, now in itertools.pairwise([(0, 0), *world.nodes[target].got[source]]):
@@ -281,19 +281,19 @@ class Bytes(SynchronousTestCase):
 
     def test_skipped_by_older_nodes(self):
         """Each frame of the routes is a batch of one record."""
-        for frame in (codec.passed(1, 2, 3, (4, 5, 6), b"inner"), codec.said(codec.ECHO, 1.5)):
+        for frame in (codec.forwarded_frame(1, 2, 3, (4, 5, 6), b"inner"), codec.control_frame(codec.ECHO, 1.5)):
             self.assertEqual([(op, end) for op, _, _, end in records_of(frame)], [(frame[codec.OP_AT], len(frame))])
-        self.assertEqual(len(codec.passed(1, 2, 3, (4, 5, 6, 7), b"")), codec.PASSED_BYTES_MAX)
+        self.assertEqual(len(codec.forwarded_frame(1, 2, 3, (4, 5, 6, 7), b"")), codec.FORWARDED_HEADER_BYTES_MAX)
 
     def test_invalid_record_ends_link(self):
         """It ends the link, and nothing is passed on for a node that is not on the path."""
         routes = World(3).nodes[1].routes
-        whole = codec.passed(1, 1, 0, (2, 1, 3), b"")
+        whole = codec.forwarded_frame(1, 1, 0, (2, 1, 3), b"")
         paths = ((3, 1), (1, 2), (2, 3), (2, 1, 2), (2, 1, 3, 4, 5), (1,))
         for frame in (
-            *(codec.passed(1, 1, 0, path, b"x") for path in paths), whole[:-1], whole[:12],
-            *(codec.said(op, "text") for op in (codec.PROBE, codec.ECHO, codec.PATHS)),
-            codec.said(codec.PATHS, [[2, 0, 1]] * (codec.PATHS_MAX + 1)),
+            *(codec.forwarded_frame(1, 1, 0, path, b"x") for path in paths), whole[:-1], whole[:12],
+            *(codec.control_frame(op, "text") for op in (codec.PROBE, codec.ECHO, codec.PATHS)),
+            codec.control_frame(codec.PATHS, [[2, 0, 1]] * (codec.PATHS_MAX + 1)),
         ):  # fmt: skip
             self.assertRaises(RemoteProtocolError, routes.received, 2, frame)
-        self.assertEqual(routes.passed, 0)
+        self.assertEqual(routes.forwarded, 0)

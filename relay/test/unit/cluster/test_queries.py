@@ -26,14 +26,14 @@ class QueryDeadlineTests(SynchronousTestCase):
         self.clock.pump([TICK_S] * round(seconds / TICK_S))
 
     def test_lost_and_late_nodes_are_unsure(self):
-        self.queries.counted(0b001, self.begin(0b111), 3, 2)
+        self.queries.counts_received(0b001, self.begin(0b111), 3, 2)
         self.queries.node_lost(0b010)
         self.advance(1.0)
         self.assertEqual(self.done, [])
         self.advance(0.4)
         (query,) = self.done
         self.assertEqual((query.addressed, query.reached, query.unsure, query.waiting), (3, 2, 2, 0b100))
-        self.assertEqual((self.queries.unsure, len(self.queries)), (2, 0))
+        self.assertEqual((self.queries.unanswered, len(self.queries)), (2, 0))
 
     def test_a_query_without_a_deadline_waits_until_its_node_is_lost(self):
         self.begin(1, expires=False)

@@ -47,7 +47,7 @@ class Cluster(MessageCluster):
             nodes = Nodes(node, self.messages[node])
             clients = QueueProxy(core.hub, nodes, core.queues.hosted, core.router.behind, f"s{node}")
             host = QueueLeader(core.hub, nodes, core.queues)
-            nodes.use(host, clients, core.hub.wheel)
+            nodes.attach(host, clients, core.hub.wheel)
             core.queues.join(clients)
 
     def transport(self, node: int) -> MemoryTransport:

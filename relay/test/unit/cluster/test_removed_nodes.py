@@ -62,7 +62,7 @@ class MembershipTests(SynchronousTestCase):
         return link
 
     def dialled(self) -> set[int]:
-        self.membership.look()
+        self.membership.poll()
         return set(self.links.dialers)
 
     def test_removed_node_is_not_dialled(self):
@@ -113,10 +113,10 @@ class MembershipTests(SynchronousTestCase):
     def test_node_reports_its_own_removal_once(self):
         """The node itself says so once, when its log has it, and goes on to dial."""
         links, membership = self.of(self.gone)
-        membership.look()
+        membership.poll()
         self.change("remove", self.gone.node)
         for _ in range(3):
-            membership.look()
+            membership.poll()
         self.assertEqual(self.lines, [f"this node, {self.gone.node}, was removed from the cluster: you can stop it"])
         self.assertEqual(len(links.dialers), 4)
 
@@ -141,6 +141,6 @@ class MembershipTests(SynchronousTestCase):
     def test_joining_node_drops_no_peers(self):
         """A node that joins knows no configuration, and drops nobody."""
         links, membership = self.of(self.cluster[4], 1, 2, 3)
-        membership.look()
+        membership.poll()
         self.assertEqual(len(links.dialers), 4)
         self.assertEqual(self.lines, [])

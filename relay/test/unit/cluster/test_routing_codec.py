@@ -20,14 +20,14 @@ from relay.cluster.routing.codec import (
     OriginCache,
     counts_record,
     frame_of,
-    have_record,
+    interest_record,
     message_record,
     numbered_record,
-    read_about,
     read_counts,
-    read_have,
-    read_heard,
+    read_interest,
+    read_interest_ack,
     read_number,
+    read_peer_info,
     records_of,
 )
 from relay.cluster.routing.directory import InterestDirectory, PeerInterest
@@ -48,7 +48,7 @@ PATTERNS = st.builds(
     lambda segments, end: ".".join([*segments, *end]),
     st.lists(st.sampled_from("ab*"), min_size=1, max_size=2), st.sampled_from(((), ("**",))),
 )  # fmt: skip
-READERS = (read_counts, read_number, read_have, read_heard, read_about, OriginCache().read)
+READERS = (read_counts, read_number, read_interest, read_interest_ack, read_peer_info, OriginCache().read)
 
 
 class BatchTests(SynchronousTestCase):
@@ -85,13 +85,13 @@ class BatchTests(SynchronousTestCase):
         changes = [(CHANNEL, "r", "a", HERE), (USER, "r", "ann", 0)]
         unknown = b"\x05\x00\x00\x00\xfa\x00abc"
         frame = frame_of([
-            counts_record([(1, 2, 3), (4, 5, 6)]), unknown, have_record(7, changes, reset=True),
+            counts_record([(1, 2, 3), (4, 5, 6)]), unknown, interest_record(7, changes, reset=True),
             numbered_record(ASK, 8, 9),
         ])  # fmt: skip
         (_, _, *counts), (op, *_), (_, flags, *have), (_, _, *ask) = records_of(frame)
         self.assertEqual(read_counts(frame, *counts), [(1, 2, 3), (4, 5, 6)])
         self.assertEqual(op, 0xFA)
-        self.assertEqual((flags, read_have(frame, *have)), (1, (7, changes)))
+        self.assertEqual((flags, read_interest(frame, *have)), (1, (7, changes)))
         number, packed = read_number(frame, *ask)
         self.assertEqual((number, bytes(packed)), (8, b"\x09"))
 
@@ -139,7 +139,7 @@ class InterestTests(SynchronousTestCase):
                 if isinstance(step, tuple):
                     own.set(*step)
                 elif step == "tell":
-                    directory.take(known, *telling.next(2))
+                    directory.apply_changes(known, *telling.next(2))
                 elif step == "lose":
                     telling.next(2)  # on its way when the link broke
                     telling = InterestCursor(own, known.boot, known.version)
@@ -149,7 +149,7 @@ class InterestTests(SynchronousTestCase):
                     known.boot, known.version = boot, 0
                     telling = InterestCursor(own, boot, 0)
                 elif step == "give up":
-                    directory.give_up(known)
+                    directory.mark_stale(known)
                     while directory.sweep(known, 3):
                         pass
                     known.boot = boot
@@ -157,7 +157,7 @@ class InterestTests(SynchronousTestCase):
                 elif known.version:
                     directory.sweep(known, 1)
             while not telling.done:
-                directory.take(known, *telling.next(2))
+                directory.apply_changes(known, *telling.next(2))
             while directory.sweep(known, 3):
                 pass
         self.assertEqual(known.bits, own.bits)
@@ -178,7 +178,7 @@ class InterestTests(SynchronousTestCase):
         directory = InterestDirectory(lambda key, now: None)
         nodes = [PeerInterest(1 << number) for number in range(3)]
         for wanted, node in held:
-            directory.take(nodes[node], 1, [(CHANNEL, "r", wanted, HERE)], False)
+            directory.apply_changes(nodes[node], 1, [(CHANNEL, "r", wanted, HERE)], False)
         expected = 0
         for wanted, node in held:
             expected |= (1 << node) if matches(wanted, name) else 0
@@ -193,7 +193,7 @@ class PartedTests(SynchronousTestCase):
         """Whole or in parts it has what a dict would have; a copy gives up each key once, and changes nothing."""
         table: ShardedBitmaskDict[int] = ShardedBitmaskDict()
         plain: dict[int, int] = {}
-        with mock.patch.object(parted_module, "WHOLE_MAX", 4):
+        with mock.patch.object(parted_module, "UNSHARDED_MAX", 4):
             for key, bits, of in changes:
                 before = plain.pop(key, 0)
                 self.assertEqual(table.put(key, bits & of, of), before)

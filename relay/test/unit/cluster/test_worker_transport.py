@@ -10,13 +10,13 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.codec import CREW, frame_of, plain_record
+from relay.cluster.routing.codec import WORKER_TABLE, frame_of, plain_record
 from relay.cluster.routing.worker_transport import (
     SILENT_S,
     PrimaryWorkerTransport,
     ReceiverCallbacks,
     SecondaryWorkerTransport,
-    handed,
+    forwarded_frame,
 )
 from relay.errors import RemoteProtocolError
 from relay.wire.internode import node_of, process_of, worker_of
@@ -180,5 +180,9 @@ class ProcessTests(SynchronousTestCase):
     def test_invalid_frame_ends_link(self):
         """It ends the link."""
         nodes = World().all[1].under.nodes
-        for frame in (handed(3, 1, 0, b"x"), handed(2, 1, 0, b""), frame_of([plain_record(CREW, "text")])):
+        for frame in (
+            forwarded_frame(3, 1, 0, b"x"),
+            forwarded_frame(2, 1, 0, b""),
+            frame_of([plain_record(WORKER_TABLE, "text")]),
+        ):
             self.assertRaises(RemoteProtocolError, nodes.received, 2, frame)

@@ -114,7 +114,7 @@ class RemoteScopedHookTests(remote_calls.CallsCase):
 class LiveTraceTests(LaneCase):
     def follow(self, tracer, **request):
         side = self.twins.sides[0]
-        caller = Caller(who="test")
+        caller = Caller(name="test")
         subscriber = TraceSubscriber(Follow(**request), caller, side.core.hub)
         tracer.add_subscriber(subscriber)
         return subscriber

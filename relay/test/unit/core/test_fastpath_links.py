@@ -119,7 +119,7 @@ class LeavingTests(LinksCase):
         large = msgspec.structs.replace(AWAY, body=b"1" * 1000)
         self.assertEqual([self.sends(large), self.sends(large, large, large)], [0, 3])
         delivery, neighbour = self.node.exchange.delivery, self.node.exchange.peers.by_node[2]
-        self.assertEqual((delivery.backpressure.paced, neighbour.dropped), (1, 1))
+        self.assertEqual((delivery.backpressure.pause_count, neighbour.dropped), (1, 1))
 
     def test_oversized_push_is_not_sent(self) -> None:
         """What the other node would end the link for is not sent."""

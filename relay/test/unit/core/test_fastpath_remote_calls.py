@@ -157,7 +157,7 @@ class OutboundTests(CallsCase):
     def test_congested_link_pauses_the_caller(self):
         self.twins.both(lambda side: self.nodes[side].cluster.transports[1].held.add(2))
         self.assertEqual([self.sends(self.pull("far", b"1" * 3000)) for _ in range(2)], [0, 0])
-        self.assertEqual(self.node.exchange.delivery.backpressure.paced, 1)
+        self.assertEqual(self.node.exchange.delivery.backpressure.pause_count, 1)
 
     def test_reply_to_a_sampled_call_is_observed(self):
         self.meet(alone=True)

@@ -572,9 +572,9 @@ class RoleTests(SynchronousTestCase):
     def check(self, name, least):
         operation, dispatcher, ran = OPERATIONS[name], AdminDispatcher(Clock()), set()
         register = dispatcher.register_stream if operation.follows else dispatcher.register
-        register(operation, lambda request, caller: succeed(ran.add(caller.who)))
+        register(operation, lambda request, caller: succeed(ran.add(caller.name)))
         for role, permissions in PERMISSIONS.items():
-            caller = Caller(who=role, permissions=permissions)
+            caller = Caller(name=role, permissions=permissions)
             run = dispatcher.follow if operation.follows else dispatcher.execute
             result = maybeDeferred(run, operation, Request(), caller)
             self.successResultOf(result.addErrback(lambda failure: failure.trap(errors.Denied)))
@@ -595,7 +595,7 @@ class ApiKeyNameTests(SynchronousTestCase):
         ChannelOperations(dispatcher, hub, core.router, core.sessions.memberships, requester)
         QueueOperations(dispatcher, hub, core.queues, requester)
         ProcedureOperations(dispatcher, hub)
-        caller = Caller(who="key", realm="default", may=permissions_for(permit, ""))
+        caller = Caller(name="key", realm="default", name_permissions=permissions_for(permit, ""))
         results, request = [], msgspec.convert(fields, operation.request)
         Deferred.fromCoroutine(dispatcher.execute(operation, request, caller)).addBoth(results.append)
         for call in world.bob.take(kinds.PULL):

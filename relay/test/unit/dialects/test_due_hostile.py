@@ -44,6 +44,6 @@ class GateTests(LinkedCase):
         self.door.connect()
         self.heard()
         self.patch(self.ours[0], "loseConnection", lambda: None)
-        self.member._peers.use(())
+        self.member._peers.update(())
         self.pass_time(3.1)
         self.assertEqual(self.ours[0].ended, "aborted")

@@ -39,7 +39,7 @@ class UploadCase(SynchronousTestCase):
         self.authorizer = Authorizer(core)
         chain = Credentials(self.mktemp(), core).chain
         service = FileService(Services({CoreService: SimpleNamespace(hub=core.hub), AuthService: chain}))
-        self.store = service.shelf = FileRepository(
+        self.store = service.repository = FileRepository(
             FileStore(free_bytes_min=0), Path(self.mktemp()), execute, core.hub.wall, lambda record: None
         )
         self.store.load()

@@ -14,7 +14,7 @@ from relay.config import Handlers
 from relay.config.auth import Permit
 from relay.core.metrics import Metrics
 from relay.core.rpc.system_access import SystemProcedureGuard
-from relay.node.cluster.app_config import TEXT_LETTERS_MAX, AppConfig, Format, stored
+from relay.node.cluster.app_config import TEXT_LETTERS_MAX, AppConfig, Format, encode_entry
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.core import Core, Guest
 from relay.wire import kinds
@@ -30,8 +30,8 @@ class Formats(SynchronousTestCase):
             ("toml", '[shop]\ntag = ["a", "b"]'), ("xml", "<shop><tag>a</tag><tag>b</tag></shop>"),
         )  # fmt: skip
         for form, text in texts:
-            self.assertEqual(json.loads(stored(text, form))["value"], {"shop": {"tag": ["a", "b"]}})
-        self.assertEqual(json.loads(stored('<a n="1"> x </a>', "xml"))["value"], {"a": {"@n": "1", "#text": "x"}})
+            self.assertEqual(json.loads(encode_entry(text, form))["value"], {"shop": {"tag": ["a", "b"]}})
+        self.assertEqual(json.loads(encode_entry('<a n="1"> x </a>', "xml"))["value"], {"a": {"@n": "1", "#text": "x"}})
 
     def test_invalid_documents_are_refused(self):
         """Mistakes, what would grow without bounds, and what JSON has no form for."""
@@ -40,7 +40,7 @@ class Formats(SynchronousTestCase):
             ("yaml", "a: &x [1]\nb: *x"), ("yaml", "!!python/name:os.getpid"), ("yaml", "{null: 1}"),
             ("xml", '<!DOCTYPE a [<!ENTITY e "x">]><a>&e;</a>'), ("xml", "<a>" * 9000 + "</a>" * 9000),
         ):  # fmt: skip
-            self.assertRaises(errors.BadBody, stored, text, form)
+            self.assertRaises(errors.BadBody, encode_entry, text, form)
 
 
 class Procedures(SynchronousTestCase):

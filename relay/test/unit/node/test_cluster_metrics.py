@@ -88,7 +88,7 @@ class GroupTests(SynchronousTestCase):
 
     def test_leader_reports_member_lag(self):
         """The leader tells what each member lacks, in each group and the most of all; the others tell nothing."""
-        cluster = GroupCluster(numbers=(1, 2), spread_ticks=10**6)
+        cluster = GroupCluster(numbers=(1, 2), balance_ticks=10**6)
         leader = cluster.elect()
         if (second := cluster.elect(2)) is not leader:
             cluster.call(second.group(2).transfer, leader.node)

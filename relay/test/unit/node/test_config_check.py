@@ -312,7 +312,7 @@ class OtherTests(SynchronousTestCase):
         self.assertIn("needs the section redis", found_one)
 
     def test_port_conflict_is_found_without_dual_stack(self):
-        self.patch(listeners, "_both_versions", lambda: False)
+        self.patch(listeners, "_is_dual_stack", lambda: False)
         addresses = ("tcp6:8000", "tcp:8000", "tcp:8000:interface=127.0.0.1")
         config = Config(listeners=tuple(Listener(address=each, protocols=("relay",)) for each in addresses))
         (problem,) = [each for each in problems(config) if "conflict" in each]

@@ -104,5 +104,5 @@ class HealthTests(SynchronousTestCase):
     def test_any_problem_fails_the_cluster_status(self):
         self.reporter.found = [CLOCK]
         view = View(node="2", sees=ClusterShown(by="alone"), health=self.node[HealthService].summary())
-        status = ClusterStatus(views=(view,)).settled()
+        status = ClusterStatus(views=(view,)).finalized()
         self.assertEqual((status.well, status.troubles), (False, ("node 2: the clock is 3 s ahead",)))

@@ -72,7 +72,7 @@ class LevelsTests(SynchronousTestCase):
         levels = logs.LogLevelFilter(Log())
         for number in range(logs.NAMES_KNOWN_MAX + 10):
             levels.level(f"x{number}")
-        self.assertLessEqual(len(levels._known), logs.NAMES_KNOWN_MAX)
+        self.assertLessEqual(len(levels._cache), logs.NAMES_KNOWN_MAX)
 
 
 class TextTests(SynchronousTestCase):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.metrics import resident_bytes
-from relay.node.process.malloc_trim import ALONE_S, GROWTH_BYTES, PAUSE_S, HeapTrimmer, trimmer
+from relay.node.process.malloc_trim import GROWTH_BYTES, INTERVAL_S_MAX, PAUSE_S, HeapTrimmer, trimmer
 
 BLOCK_BYTES = 64 << 10
 """Less than what the C library maps by itself."""
@@ -22,7 +22,7 @@ class HeapTests(SynchronousTestCase):
         blocks = [b"x" * (BLOCK_BYTES + at) for at in range(1024)]
         full = resident_bytes()
         blocks = blocks[15::16]
-        heap.look(0.0)
+        heap.poll(0.0)
         self.assertLess(resident_bytes(), full - 512 * BLOCK_BYTES)
 
     def test_heap_is_trimmed_after_growth(self) -> None:
@@ -32,13 +32,13 @@ class HeapTests(SynchronousTestCase):
         heap = HeapTrimmer(lambda: trims.append(size), lambda: size)
         for now_s, grown, count in ((0, GROWTH_BYTES - 1, 0), (1, 1, 0), (PAUSE_S, 0, 1), (2 * PAUSE_S, 0, 1)):
             size += grown
-            heap.look(now_s)
+            heap.poll(now_s)
             self.assertEqual(len(trims), count)
 
     def test_heap_is_trimmed_after_load_drops(self) -> None:
         """What was freed without any growth is given back, too."""
         trims: list[int] = []
         heap = HeapTrimmer(lambda: trims.append(now_s), lambda: 50 << 20)
-        for now_s in range(int(2 * ALONE_S)):
-            heap.look(now_s)
-        self.assertEqual(trims, [ALONE_S - PAUSE_S, 2 * ALONE_S - PAUSE_S])
+        for now_s in range(int(2 * INTERVAL_S_MAX)):
+            heap.poll(now_s)
+        self.assertEqual(trims, [INTERVAL_S_MAX - PAUSE_S, 2 * INTERVAL_S_MAX - PAUSE_S])

@@ -319,7 +319,7 @@ class Requests(SynchronousTestCase):
 
     def test_ticket_in_url_works_once(self) -> None:
         """What a page cannot send as a header it puts into the address: once."""
-        caller = self.node.keys._known[KEYS[0].hash.encode()]
+        caller = self.node.keys._callers_by_source[KEYS[0].hash.encode()]
         ticket = self.node.keys.issue(caller, 30.0, once=True)
         self.assertEqual(self.node.ask(f"?channel=news.a&ticket={ticket}", CLIENT).heard(), b":\n\n")
         again = self.node.ask(f"?channel=news.a&ticket={ticket}", CLIENT)

@@ -26,7 +26,7 @@ from relay.dialects.majula.sse import MajulaSseProtocol
 from relay.http.message import Headers, HttpError, Request, Response, RouteLimits
 from relay.http.response_writer import head_of
 from relay.http.site import Route
-from relay.node.compat.majula.http.auth import SECRETS, ApiAccess, admit, answer, guarded, refusal, refused_for
+from relay.node.compat.majula.http.auth import SECRETS, ApiAccess, admit, guarded, json_response, refusal, refused_for
 from relay.node.compat.majula.http.operations import BY_PATH, MajulaOperations, WebSocketBackend
 from relay.protocols.http.streaming import arrival_of, head, preflight, streaming_response, upgraded
 
@@ -76,13 +76,15 @@ class MajulaApi:
             machine = MajulaSseProtocol(
                 arrival_of(request).listener_context, self._operations.config.node, client, topic,
                 partial(admit, caller),
-                head(b"text/event-stream", headers), partial(_whole_refusal, headers),
+                head(b"text/event-stream", headers), partial(_raw_error_response, headers),
             )  # fmt: skip
             return streaming_response(request, machine)
         if path in BY_PATH:
-            return answer(await _as_majula(self._operations.execute(path, caller, args)), headers=headers)
+            return json_response(
+                await _with_majula_errors(self._operations.execute(path, caller, args)), headers=headers
+            )
         at_once = {"pub": self._publish, "send": self._send, "rpc": self._call, "list_rpc": self._list}
-        return answer(await at_once[path](caller, client, args), headers=headers)
+        return json_response(await at_once[path](caller, client, args), headers=headers)
 
     async def _publish(self, caller: Caller, client: str, args: Args) -> Args:
         topic, text = texts(args, "topic", "msg", missing="missing topic or msg")
@@ -141,7 +143,7 @@ def parameters(request: Request, body: bytes) -> Args:
     return found or {}
 
 
-async def _as_majula(outcome: Awaitable[object]) -> object:
+async def _with_majula_errors(outcome: Awaitable[object]) -> object:
     """Await an operation, and convert its errors to the HTTP statuses that Majula uses.
 
     Majula reports most errors with the status 500. The main exception is a malformed request.
@@ -157,10 +159,10 @@ async def _as_majula(outcome: Awaitable[object]) -> object:
 
 
 async def _options(request: Request) -> Response:
-    return answer("Options Request!", headers=(await preflight(request)).headers)
+    return json_response("Options Request!", headers=(await preflight(request)).headers)
 
 
-def _whole_refusal(headers: Headers, error: errors.RelayError) -> bytes:
+def _raw_error_response(headers: Headers, error: errors.RelayError) -> bytes:
     response = refusal(refused_for(error, headers))
     assert isinstance(response.body, bytes)
     length = b"Content-Length: %d\r\n" % len(response.body)

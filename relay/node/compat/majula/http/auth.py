@@ -21,7 +21,15 @@ import attrs
 import msgspec
 
 from relay import errors
-from relay.admin.auth import CHALLENGE, PERMISSIONS, THIS_MACHINE, TICKET, ApiKeyAuthenticator, session_identity, traced
+from relay.admin.auth import (
+    CHALLENGE,
+    PERMISSIONS,
+    THIS_MACHINE,
+    TICKET,
+    ApiKeyAuthenticator,
+    session_identity,
+    with_trace_context,
+)
 from relay.admin.dispatcher import Caller
 from relay.admin.rest import problems
 from relay.admin.rest.csrf import has_fetch_metadata, is_cross_origin
@@ -59,13 +67,13 @@ class ApiAccess:
         elif authorization or request.get(b"x-api-key") or request.client.certificate or _SECRET.search(request.query):
             found = self._keys.backend_caller(request)
         else:
-            found = self._without_key(request)
+            found = self._identify_without_key(request)
         caller = found if isinstance(found, Caller) else await found
         if not caller.token and not _has_key(caller) and not has_fetch_metadata(request):
             raise HttpError(HTTPStatus.UNAUTHORIZED, KEY_NEEDED, CHALLENGE)
-        return traced(caller, request)
+        return with_trace_context(caller, request)
 
-    def _without_key(self, request: Request) -> Caller | Awaitable[Caller]:
+    def _identify_without_key(self, request: Request) -> Caller | Awaitable[Caller]:
         config = self._config()
         if not request.caller.local:
             raise HttpError(HTTPStatus.UNAUTHORIZED, KEY_NEEDED, CHALLENGE)
@@ -76,8 +84,8 @@ class ApiAccess:
         # Requests without a session would bypass an external authorizer, so they get no permissions if there is one.
         permit = Permit() if authorizer_for(config.auth, "anonymous") else anonymous.permissions
         return Caller(
-            who="a program", address=request.caller.address, realm=listener.realm,
-            permissions=PERMISSIONS["publish"], may=permissions_for(permit, ""),
+            name="a program", address=request.caller.address, realm=listener.realm,
+            permissions=PERMISSIONS["publish"], name_permissions=permissions_for(permit, ""),
             source=ANONYMOUS,
         )  # fmt: skip
 
@@ -103,21 +111,24 @@ def admit(caller: Caller, user: str) -> tuple[Identity | None, str]:
         if caller.source == THIS_MACHINE:
             return None, ""
         raise errors.Denied(f"this needs a key with the role {needed}; `relay key api NAME --role {needed}` makes one")
-    if user and not is_allowed(caller.may, "push", "user", user):
-        raise errors.Denied(f"the id {user} is not among the names of {caller.who} (api.keys)")
-    calls, pushes = explicit_patterns(caller.may, "call"), explicit_patterns(caller.may, "push")
-    permit = msgspec.structs.replace(caller.may.permit, register=calls, direct=pushes)
+    if user and not is_allowed(caller.name_permissions, "push", "user", user):
+        raise errors.Denied(f"the id {user} is not among the names of {caller.name} (api.keys)")
+    calls, pushes = (
+        explicit_patterns(caller.name_permissions, "call"),
+        explicit_patterns(caller.name_permissions, "push"),
+    )
+    permit = msgspec.structs.replace(caller.name_permissions.permit, register=calls, direct=pushes)
     return session_identity(caller, user, permit), ""
 
 
-def answer(value: object, status: int = HTTPStatus.OK, headers: Headers | None = None) -> Response:
+def json_response(value: object, status: int = HTTPStatus.OK, headers: Headers | None = None) -> Response:
     """Build a JSON response."""
     return Response(msgspec.json.encode(value), status, [JSON, NO_STORE, *(headers or ())])
 
 
 def refusal(refused: HttpError) -> Response:
     """Build an error response in Majula's format."""
-    return answer({"error": refused.message}, refused.status, refused.headers)
+    return json_response({"error": refused.message}, refused.status, refused.headers)
 
 
 def refused_for(error: errors.RelayError, headers: Headers) -> HttpError:

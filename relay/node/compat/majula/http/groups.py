@@ -57,7 +57,7 @@ class RaftGroupApi:
     def __init__(self, pull: Pull, elections: Callable[[], RaftElections], here: Callable[[], str]) -> None:
         self._pull = pull
         self._elections = elections
-        self._here = here
+        self._local_id = here
         self._joined: dict[str, _Joined] = {}
         """The elections that the node has joined. Their number is bounded by the node's limit on candidacies."""
 
@@ -69,7 +69,7 @@ class RaftGroupApi:
             request["value"] = msgspec.json.encode(args.get("value")).decode()
         message = Message(kinds.PULL, f"$raft.{action}", msgspec.json.encode(request), kinds.JSON, 0, SEQ)
         try:
-            reply = await self._pull(attrs.evolve(caller, may=RAFT), message)
+            reply = await self._pull(attrs.evolve(caller, name_permissions=RAFT), message)
         except errors.NotFound:
             raise errors.Refused(NO_KEY) from None
         result = {"value": _value(reply.body)} if action == "get" else {"message": f"{action} committed"}
@@ -110,7 +110,7 @@ class RaftGroupApi:
         joined = self._joined[group]
         state = joined.candidacy.state
         return {
-            "id": self._here(), "state": STATES.get(state, 0), "group": group, "heartbeat_count": 0,
+            "id": self._local_id(), "state": STATES.get(state, 0), "group": group, "heartbeat_count": 0,
             "state_changes": joined.changes, "is_duty": state == "on-duty",
         }  # fmt: skip
 

@@ -162,14 +162,16 @@ class MajulaOperations:
         if part in LEARNER:
             return await self._learner(part, args)
         if part in ADMIN:
-            service = self._linked(path)
+            service = self._require_links(path)
             if part == "map":
                 result = service.make_maps().execute(action, args)
                 shown = {key: args.get(key) for key in ("remote_node", "url")}
             else:
                 result = shown = await service.starts.execute(path, args)
             if action != "list":
-                log.info("{who} from {host}: {path} {said}", who=caller.who, host=caller.address, path=path, said=shown)
+                log.info(
+                    "{who} from {host}: {path} {said}", who=caller.name, host=caller.address, path=path, said=shown
+                )
             return result
         linked, group = self._service(), args.get("group")
         if part == "raft" and linked is not None and isinstance(group, str) and group in linked.learners.joined:
@@ -195,7 +197,7 @@ class MajulaOperations:
         return result.get("result", result.get("stats")) if isinstance(result, dict) else None
 
     async def _learner(self, path: str, args: Args) -> Args:
-        learners, (group,) = self._linked(path).learners, texts(args, "group")
+        learners, (group,) = self._require_links(path).learners, texts(args, "group")
         if path == LEAVE:
             await learners.leave(group)
             return {"status": "ok", "group": group}
@@ -203,7 +205,7 @@ class MajulaOperations:
         result = {"status": "ok", "group": group, "dbpath": args.get("dbpath", "")}
         return result | {"method": "fast_sync"} if path == JOIN_FAST else result
 
-    def _linked(self, path: str) -> MajulaService:
+    def _require_links(self, path: str) -> MajulaService:
         service = self._service()
         if service is None:
             raise errors.Unsupported(f"/majula/{path} works with linked nodes, which need majula.token")
@@ -224,18 +226,18 @@ class MajulaOperations:
         page = await self._dispatcher.execute(procedures.LIST_PROCEDURES, wanted, reader)
         known = [each.procedure for each in page.procedures]
         local = (each for each in self.hub.local if each[0] != "$")
-        known += [each for each in local if is_allowed(caller.may, "call", "procedure", each)]
+        known += [each for each in local if is_allowed(caller.name_permissions, "call", "procedure", each)]
         return [each for each in map(names.service_of, known) if each is not None]
 
     async def _pull(self, caller: Caller, message: Message) -> Message:
-        found = self._requester.ask(caller, self._router.procedures.pull, message)
+        found = self._requester.request(caller, self._router.procedures.pull, message)
         return found if isinstance(found, Message) else await found
 
 
 def _authorize(caller: Caller, part: str) -> None:
     """Raise ``Denied`` unless ``caller`` may use the paths under ``/majula/PART``."""
     role = "admin" if part in ADMIN else "operate"
-    if role not in caller.permissions or not allows_everything(caller.may, "push"):
+    if role not in caller.permissions or not allows_everything(caller.name_permissions, "push"):
         raise errors.Denied(f"/majula/{part} needs the role {role} for all names: api.keys or api.this_machine")
     caller.require_node_wide()
 

@@ -58,7 +58,7 @@ class MajulaWeb:
     def _elections(self) -> RaftElections:
         from relay.node.cluster.service import ClusterNodeService
 
-        if self._node.place is not None:
+        if self._node.worker is not None:
             raise errors.Unsupported("Majula's elections need workers: 1; `$raft.campaign` works with any number")
         return self._node[ClusterNodeService].elections()
 

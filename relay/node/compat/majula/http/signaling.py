@@ -18,7 +18,7 @@ from relay.config.majula import MajulaSignaling
 from relay.dialects.majula.signaling import NAME, Signaling, to_datetime
 from relay.http.message import Headers, Request, Response
 from relay.http.site import Route
-from relay.node.compat.majula.http.auth import ApiAccess, admit, answer, guarded, reader, refusal
+from relay.node.compat.majula.http.auth import ApiAccess, admit, guarded, json_response, reader, refusal
 from relay.protocols.http.streaming import arrival_of, upgraded
 
 HEALTH_S: Final = 1.0
@@ -35,9 +35,9 @@ class SignalingApi:
         self._dispatcher = dispatcher
         self._admission = admission
         self._wall = wall
-        self._seen: dict[tuple[str, str], tuple[str, float]] = {}
+        self._last_seen: dict[tuple[str, str], tuple[str, float]] = {}
         """Maps (realm, ID) to the node's name and last-seen time, oldest first."""
-        self._counted = (0.0, 0, 0)
+        self._cached_counts = (0.0, 0, 0)
 
     def routes(self) -> list[Route]:
         """Return the signaling server's HTTP routes."""
@@ -48,27 +48,27 @@ class SignalingApi:
         caller, listener_context = await self._admission.caller(request), arrival_of(request).listener_context
 
         def seen(realm: str, node: str, name: str) -> None:
-            self._seen.pop((realm, node), None)
-            self._seen[realm, node] = name, self._wall()
-            while len(self._seen) > listener_context.listener.majula_signaling.nodes_max:
-                del self._seen[next(iter(self._seen))]
+            self._last_seen.pop((realm, node), None)
+            self._last_seen[realm, node] = name, self._wall()
+            while len(self._last_seen) > listener_context.listener.majula_signaling.nodes_max:
+                del self._last_seen[next(iter(self._last_seen))]
 
         return upgraded(request, Signaling(listener_context, partial(admit, caller), seen))
 
     async def _list(self, request: Request, headers: Headers) -> Response:
         caller = reader(await self._admission.caller(request))
         nodes = await self._nodes(caller, arrival_of(request).listener_context.listener.majula_signaling)
-        return answer({"nodes": nodes or None, "count": len(nodes)}, headers=headers)
+        return json_response({"nodes": nodes or None, "count": len(nodes)}, headers=headers)
 
     async def _health(self, request: Request, headers: Headers) -> Response:
         listener, now = arrival_of(request).listener_context.listener, self._wall()
-        if not 0 <= now - self._counted[0] < HEALTH_S:
-            self._counted = now, *self._counted[1:]
-            nodes = await self._nodes(Caller(who="the node", realm=listener.realm), listener.majula_signaling)
-            self._counted = now, len(nodes), sum(each["status"] == "online" for each in nodes)
-        _, total, online = self._counted
+        if not 0 <= now - self._cached_counts[0] < HEALTH_S:
+            self._cached_counts = now, *self._cached_counts[1:]
+            nodes = await self._nodes(Caller(name="the node", realm=listener.realm), listener.majula_signaling)
+            self._cached_counts = now, len(nodes), sum(each["status"] == "online" for each in nodes)
+        _, total, online = self._cached_counts
         health = {"status": "healthy", "total_nodes": total, "online_nodes": online, "timestamp": int(now)}
-        return answer(health, headers=headers)
+        return json_response(health, headers=headers)
 
     async def _nodes(self, caller: Caller, options: MajulaSignaling) -> list[dict[str, object]]:
         online: dict[str, str] = {}
@@ -81,8 +81,8 @@ class SignalingApi:
             if not after:
                 break
         now, realm = self._wall(), caller.realm or "default"
-        found = {node: self._seen.get((realm, node), (name, now)) for node, name in online.items()}
-        for (its_realm, node), (name, at) in reversed(self._seen.items()):
+        found = {node: self._last_seen.get((realm, node), (name, now)) for node, name in online.items()}
+        for (its_realm, node), (name, at) in reversed(self._last_seen.items()):
             if its_realm == realm and now - at < options.offline_s:
                 found.setdefault(node, (name, at))
         return [

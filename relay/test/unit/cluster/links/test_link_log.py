@@ -8,7 +8,7 @@ from twisted.internet.task import Clock
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.links.link_log import NODES_MAX, STRANGERS_MAX, LinkLog
+from relay.cluster.links.link_log import INBOUND_HOSTS_MAX, NODES_MAX, LinkLog
 from relay.errors import RemoteProtocolError
 
 
@@ -37,20 +37,20 @@ class LinesTests(SynchronousTestCase):
         lines = lines_said(self)
         said = self.said
         for number in range(1000):
-            said.stranger(f"h{number}", RemoteProtocolError("why"))
-        self.assertEqual(len(lines), STRANGERS_MAX)
+            said.inbound_refused(f"h{number}", RemoteProtocolError("why"))
+        self.assertEqual(len(lines), INBOUND_HOSTS_MAX)
         said.refused(2, "h2", RemoteProtocolError("why"))
-        said.look()
-        self.assertEqual(lines[STRANGERS_MAX:], [
+        said.log_summaries()
+        self.assertEqual(lines[INBOUND_HOSTS_MAX:], [
             "cluster link with h2 refused: link to node 2: why",
-            f"{1000 - STRANGERS_MAX} more messages about refused cluster links were suppressed",
+            f"{1000 - INBOUND_HOSTS_MAX} more messages about refused cluster links were suppressed",
         ])  # fmt: skip
-        self.assertEqual(len(said._strangers._logged_at), STRANGERS_MAX)
+        self.assertEqual(len(said._inbound_throttle._logged_at), INBOUND_HOSTS_MAX)
         self.clock.advance(60)
-        said.look()
+        said.log_summaries()
         for number in range(5):
-            said.stranger(f"h{number}", RemoteProtocolError("why"))
-        self.assertEqual(len(lines), STRANGERS_MAX + 2 + 5)
+            said.inbound_refused(f"h{number}", RemoteProtocolError("why"))
+        self.assertEqual(len(lines), INBOUND_HOSTS_MAX + 2 + 5)
         for number in range(NODES_MAX + 10):
             said.refused(number, "h", RemoteProtocolError("why"))
         self.assertEqual(len(said._nodes._logged_at), NODES_MAX)
@@ -63,11 +63,11 @@ class LinesTests(SynchronousTestCase):
             said.changed(2, stands=True)
             said.changed(2, stands=False)
         said.changed(2, stands=True)
-        said.look()
+        said.log_summaries()
         self.assertEqual(lines, ["linked to node 2", "the link to node 2 is down"])
         self.clock.advance(60)
-        said.look()
-        said.look()
+        said.log_summaries()
+        said.log_summaries()
         self.assertEqual(lines[2:], ["the link to node 2 went up or down 99 more times, and is up"])
         said.changed(2, stands=False)
         self.assertEqual(lines[3:], ["the link to node 2 is down"])

@@ -32,10 +32,10 @@ class PurposeTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.reactor: Any = MemoryReactorClock()
         self.raft, self.messages = (self.transport(purpose) for purpose in (RAFT, MESSAGES))
-        self.raft.others[MESSAGES] = self.messages
+        self.raft.siblings[MESSAGES] = self.messages
         self.receivers = Receiver(), Receiver()
-        self.raft.use(self.receivers[0])
-        self.messages.use(self.receivers[1])
+        self.raft.set_receiver(self.receivers[0])
+        self.messages.set_receiver(self.receivers[1])
 
     def transport(self, purpose: int) -> TcpTransport:
         transport = TcpTransport(

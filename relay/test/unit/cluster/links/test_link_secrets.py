@@ -180,19 +180,19 @@ class Openings(SynchronousTestCase):
         self.assertFalse(acceptor.done)
         told = refusal_frame(error)
         heard = self.assertRaises(LinkRefused, dialler.receive, told)
-        self.assertEqual((heard.refusal, heard.theirs, heard.sure), (REFUSED_INCARNATION, True, True))
+        self.assertEqual((heard.refusal, heard.by_peer, heard.trusted), (REFUSED_INCARNATION, True, True))
         self.assertEqual(str(heard), ("emptied" * 100)[:500])
 
         # Without the proof, with another one, for another reason or in another handshake, anybody may have said it.
         code, reason, proof = msgspec.msgpack.decode(told)[1:]
         for said in ([3, code, reason], [3, code, "emptied", proof], [3, code, reason, b"x" * 32]):
             heard = self.assertRaises(LinkRefused, dialler.receive, msgspec.msgpack.encode(said))
-            self.assertEqual((heard.refusal, heard.theirs, heard.sure), (REFUSED_INCARNATION, True, False))
+            self.assertEqual((heard.refusal, heard.by_peer, heard.trusted), (REFUSED_INCARNATION, True, False))
         again = side(b"s", hello_of(1), anybody, 2, ephemeral=b"e" * 32)
         again.begin()
-        self.assertFalse(self.assertRaises(LinkRefused, again.receive, told).sure)
+        self.assertFalse(self.assertRaises(LinkRefused, again.receive, told).trusted)
         again.receive(encode_hello(hello_of(2, key=b"k" * 32)(1)))
-        self.assertFalse(self.assertRaises(LinkRefused, again.receive, told).sure)
+        self.assertFalse(self.assertRaises(LinkRefused, again.receive, told).trusted)
 
     def test_stranger_learns_nothing_about_incarnations(self):
         """A node that does not know the secret, or has none, is not told that, nor given a proof of anything."""
@@ -211,7 +211,7 @@ class Openings(SynchronousTestCase):
         dialler = side(b"", hello_of(1), anybody, 2)
         told = refusal_frame(self.assertRaises(LinkRefused, acceptor.receive, dialler.begin()))
         self.assertEqual(msgspec.msgpack.decode(told), [3, REFUSED_INCARNATION, "emptied"])
-        self.assertTrue(self.assertRaises(LinkRefused, dialler.receive, told).sure)
+        self.assertTrue(self.assertRaises(LinkRefused, dialler.receive, told).trusted)
 
     def test_first_of_two_nodes_with_one_id_wins(self):
         """Of two new nodes with one id whose handshakes overlap, the first to prove is known, and the other refused,

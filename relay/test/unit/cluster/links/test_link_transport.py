@@ -25,7 +25,7 @@ from relay.cluster.links.handshake import (
 )
 from relay.cluster.links.link import LENGTH, Deframer, IncomingLink
 from relay.cluster.links.link_log import LinkLog
-from relay.cluster.links.transport import LIVED_S, WAITING_MAX, AcceptFactory, LinkOptions, TcpTransport
+from relay.cluster.links.transport import STABLE_S, WAITING_MAX, AcceptFactory, LinkOptions, TcpTransport
 from relay.errors import RemoteProtocolError
 from relay.interfaces import IRaftReceiver, IRaftTransport
 from relay.test.unit.cluster.links.test_link_log import lines_said
@@ -63,9 +63,9 @@ class NotedLines(LinkLog):
         super().__init__(clock, repeat_s)
         self.noted: list[str] = []
 
-    def stranger(self, host: str, error: RemoteProtocolError | str) -> None:
+    def inbound_refused(self, host: str, error: RemoteProtocolError | str) -> None:
         self.noted.append(str(error))
-        super().stranger(host, error)
+        super().inbound_refused(host, error)
 
     def ended(self, node: int, host: str, error: RemoteProtocolError, *, dialled: bool) -> None:
         self.noted.append(str(error))
@@ -93,9 +93,9 @@ class TransportTests(SynchronousTestCase):
             self.random_bytes,
             LinkOptions(links_max=2),
         )
-        self.transport.lines = NotedLines(self.reactor, 60.0)
-        self.complaints = self.transport.lines.noted
-        self.transport.use(self.receiver)
+        self.transport.link_log = NotedLines(self.reactor, 60.0)
+        self.complaints = self.transport.link_log.noted
+        self.transport.set_receiver(self.receiver)
         self.transport.add(2, "tcp:h2:7400")
         self.transport.start()
         self.addCleanup(self.transport.stop)
@@ -160,7 +160,7 @@ class TransportTests(SynchronousTestCase):
     def test_lost_link_is_redialled_immediately(self):
         """A link that lived and was lost is tried again at once; if nobody listens the node is gone, said once."""
         link, _ = self.connect()
-        self.reactor.advance(LIVED_S)
+        self.reactor.advance(STABLE_S)
         attempts = len(self.reactor.tcpClients)
         link.connectionLost(Failure(ConnectionLost()))
         self.assertEqual(len(self.reactor.tcpClients), attempts + 1)
@@ -184,7 +184,7 @@ class TransportTests(SynchronousTestCase):
     def test_reconnected_link_is_not_an_outage(self):
         """A link that broke, with the node still there, is no outage."""
         link, _ = self.connect()
-        self.reactor.advance(LIVED_S)
+        self.reactor.advance(STABLE_S)
         link.connectionLost(Failure(ConnectionLost()))
         self.connect()
         self.assertEqual(self.receiver.told[1:], [("unlinked", 2), ("linked", 2)])
@@ -211,7 +211,7 @@ class TransportTests(SynchronousTestCase):
         self.assertAlmostEqual(times[-1], self.transport.options.retry_s_max, places=1)
         for _ in range(2):
             link, _ = self.connect()
-            self.reactor.advance(LIVED_S)
+            self.reactor.advance(STABLE_S)
             self.assertEqual(self.lost(link), 0)
 
     def test_falls_in_between(self):
@@ -234,7 +234,7 @@ class TransportTests(SynchronousTestCase):
         """A link that ended by what came on it is not tried at once, and tells of its node and no refusal."""
         lines = lines_said(self)
         link, _ = self.connect()
-        self.reactor.advance(LIVED_S)
+        self.reactor.advance(STABLE_S)
         attempts = len(self.reactor.tcpClients)
         link.dataReceived(b"!")
         link.connectionLost(Failure(ConnectionLost()))
@@ -287,7 +287,7 @@ class TransportTests(SynchronousTestCase):
         wire.abortConnection = lambda: cut.append(True)  # type: ignore[method-assign]  # noted
         link.pauseProducing()
         self.transport.send(2, BULK, b"x")
-        for _ in range(self.transport.options.silent_looks + 1):
+        for _ in range(self.transport.options.stalled_polls_max + 1):
             self.reactor.advance(1)
         self.assertEqual(cut, [True])
 

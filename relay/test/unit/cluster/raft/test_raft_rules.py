@@ -14,7 +14,7 @@ from relay.cluster.raft.errors import (
     RaftInvariantError,
     SnapshotUnavailable,
 )
-from relay.cluster.raft.logger import DEBUG, SILENT, say
+from relay.cluster.raft.logger import DEBUG, SILENT, emit
 from relay.cluster.raft.options import Options
 from relay.cluster.raft.rawnode import RawNode
 from relay.cluster.raft.storage import MemoryStorage
@@ -411,7 +411,7 @@ class TextTests(SynchronousTestCase):
             def write(self, level: int, line: str) -> None:
                 raise AssertionError("written")
 
-        say(Deaf(), DEBUG, "%s", Unspeakable())
+        emit(Deaf(), DEBUG, "%s", Unspeakable())
 
     def test_payloads_are_quoted(self) -> None:
         """Printable text as it is, everything else escaped."""

@@ -16,7 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.kv.commands import Grant, Pair, Put, Txn
 from relay.cluster.slots.import_plan import FEATURE, importers
-from relay.cluster.slots.manager import KEY, SLOTS, SlotMap, _checked_map
+from relay.cluster.slots.manager import KEY, SLOTS, SlotMap, _decode_slot_map
 from relay.cluster.slots.orphaned_sessions import slot_of
 from relay.config import Config
 from relay.config.cluster import Cluster
@@ -297,10 +297,12 @@ class BackupTests(ImportCase):
         old = self.new_cluster()
         epochs = {channel: old.publish(1, channel, *frames(channel))[0].epoch for channel in CHANNELS}
         self.enqueue(1, "jobs", b"job", key="once", digest=9)
-        self.outcome(lambda done: old.slot(1, "v").line.send(SetLastValues([ValueRow("r", "v", b"on", NOW_MS)]), done))
+        self.outcome(
+            lambda done: old.slot(1, "v").proposer.send(SetLastValues([ValueRow("r", "v", b"on", NOW_MS)]), done)
+        )
         device, waiting = ("r", "ann", "phone"), frames("session")
         row = SessionRow(77, ("mqtt", *device), True, {"will": b"bye"}, [(at + 1, at) for at in range(COUNT)])
-        line = slot_of(old.nodes[1].slots, device).line
+        line = slot_of(old.nodes[1].slots, device).proposer
         self.outcome(lambda done: line.send(UpdateSessions("n", waiting, [row]), done))
         lease = self.run_coroutine(old.nodes[1].keys.execute(Grant(60_000))).ids[0]
         puts = (Put("colour", b"blue"), Put("relay.shared.revoked.1", b"{}"), Put("lock", b"", lease))
@@ -339,7 +341,7 @@ class BackupTests(ImportCase):
         devices = [("r", "ann", f"phone{number}") for number in range(6)]  # in all the Raft groups
         for number, device in enumerate(devices, 1):
             row = SessionRow(number, ("mqtt", *device), True, {"positions.0": msgspec.msgpack.encode(stored)}, [])
-            self.outcome(partial(slot_of(old.nodes[1].slots, device).line.send, UpdateSessions("n", [], [row])))
+            self.outcome(partial(slot_of(old.nodes[1].slots, device).proposer.send, UpdateSessions("n", [], [row])))
         self.restore(self.download(2), 3)
         new = {channel: self.cluster.read(1, channel).epoch for channel in CHANNELS}
         for number, device in enumerate(devices, 1):
@@ -393,10 +395,10 @@ class SlotMapTests(SynchronousTestCase):
         return Pair(KEY, msgspec.json.encode(table), 1, version, version)
 
     def test_map_of_another_cluster_is_refused(self):
-        self.assertRaises(ConfigError, _checked_map, self.pair(3, 2), [2, 3, 4, 5, 6])
-        self.assertRaises(ConfigError, _checked_map, self.pair(5, 2), [2, 3, 4])
-        self.assertRaises(ConfigError, _checked_map, Pair(KEY, b"junk", 1, 2, 2), [])
+        self.assertRaises(ConfigError, _decode_slot_map, self.pair(3, 2), [2, 3, 4, 5, 6])
+        self.assertRaises(ConfigError, _decode_slot_map, self.pair(5, 2), [2, 3, 4])
+        self.assertRaises(ConfigError, _decode_slot_map, Pair(KEY, b"junk", 1, 2, 2), [])
 
     def test_equal_map_and_joining_node_are_accepted(self):
-        self.assertEqual(set(_checked_map(self.pair(3, 2), [2, 3, 4]).groups), {2, 3, 4})
-        self.assertEqual(set(_checked_map(self.pair(3, 1), [2]).groups), {2, 3, 4})
+        self.assertEqual(set(_decode_slot_map(self.pair(3, 2), [2, 3, 4]).groups), {2, 3, 4})
+        self.assertEqual(set(_decode_slot_map(self.pair(3, 1), [2]).groups), {2, 3, 4})

@@ -52,7 +52,7 @@ class GapFillTests(Case):
         self.receive(self.ann.got)
 
     def send_during_rebuild(self, payload):
-        slot = self.all.slots.nodes[1].slots.of("default", "disk.a")
+        slot = self.all.slots.nodes[1].slots.group_for("default", "disk.a")
         slot.view.reject("is damaged")
         self.all.until(lambda: not slot.group.leading)
         self.send(payload)

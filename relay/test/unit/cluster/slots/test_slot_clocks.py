@@ -21,7 +21,7 @@ class ClockTests(SynchronousTestCase):
         self.clock.compare((1, 2, 3))
 
     def hear(self, node, now_s):
-        self.clock.heard(node, int(now_s * 1000))
+        self.clock.reading_received(node, int(now_s * 1000))
         self.clock.compare((1, 2, 3))
 
     def problems(self):
@@ -37,7 +37,7 @@ class ClockTests(SynchronousTestCase):
 
     def test_an_outvoted_node_uses_the_time_of_the_others(self):
         for node in (2, 3):
-            self.clock.met(node, ["level 1", "clock 500000000"])
+            self.clock.handshake_received(node, ["level 1", "clock 500000000"])
         self.assertEqual(self.clock.now(), 500_000)
         self.assertIn("500000 s ahead of", self.problems()[0][0])
 
@@ -66,7 +66,7 @@ class ExpiryTests(SynchronousTestCase):
         cluster.publish(1, "c", b"aged", b"too")
         cluster.publish(1, "c", b"retained", retained=True, expires_ms=TOMORROW_MS)
         cluster.nodes[1].queues.put([QueuePut("r", "c", b"job", NOW_MS, expires_ms=TOMORROW_MS)], list)
-        cluster.slot(1, "c").line.send(SetLastValues([ValueRow("r", "v", b"x", NOW_MS, TOMORROW_MS)]), slice)
+        cluster.slot(1, "c").proposer.send(SetLastValues([ValueRow("r", "v", b"x", NOW_MS, TOMORROW_MS)]), slice)
         cluster.groups.run(0.1)
 
     def trim(self):

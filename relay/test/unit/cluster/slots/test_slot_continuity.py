@@ -37,7 +37,7 @@ class ContinuityTests(SynchronousTestCase):
         self.got = []
 
     def group(self, node):
-        return self.all.slots.nodes[node].slots.of("default", self.name).group
+        return self.all.slots.nodes[node].slots.group_for("default", self.name).group
 
     def subscribe(self):
         self.ann.ask(kinds.SUBSCRIBE, self.name)

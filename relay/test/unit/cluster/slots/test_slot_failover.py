@@ -8,7 +8,7 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.links.frames import BULK
-from relay.cluster.slots.idempotency_expiry import YOUNG_S, IdempotencyExpiry
+from relay.cluster.slots.idempotency_expiry import CHECKPOINT_INTERVAL_S, IdempotencyExpiry
 from relay.config.store import Store
 from relay.errors import Full
 from relay.interfaces.records import ACKED, HistoryAppend, QueuePut, QueueSettlement
@@ -135,7 +135,7 @@ class Keys(SynchronousTestCase):
         for _ in range(seconds):
             self.group.applied += 1
             self.view.keys = (self.group.applied - self.over) * each
-            forget = self.ages.look(float(self.group.applied))
+            forget = self.ages.poll(float(self.group.applied))
             self.over = self.over if forget is None else forget.index
             found.append(self.group.applied - self.over)
         return found
@@ -155,4 +155,4 @@ class Keys(SynchronousTestCase):
     def test_retryable_keys_survive_flood(self):
         """Keys of puts that may still be asked for again stay, however many there are."""
         kept = self.kept(200, each=1000)[60:]
-        self.assertTrue(YOUNG_S <= min(kept) <= max(kept) <= 2 * YOUNG_S, kept)
+        self.assertTrue(CHECKPOINT_INTERVAL_S <= min(kept) <= max(kept) <= 2 * CHECKPOINT_INTERVAL_S, kept)

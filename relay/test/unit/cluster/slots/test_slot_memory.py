@@ -37,7 +37,7 @@ class MemoryTests(SynchronousTestCase):
         self.second, self.third = self.all.cores.keys() - {self.leader}
 
     def group(self, node: int) -> Any:
-        return self.all.slots.nodes[node].slots.of("default", NAME).group
+        return self.all.slots.nodes[node].slots.group_for("default", NAME).group
 
     def leads(self) -> int:
         return int(self.all.until(lambda: [node for node in self.all.cores if self.group(node).leading])[0])

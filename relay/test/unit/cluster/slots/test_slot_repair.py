@@ -215,7 +215,7 @@ class RepairTests(SynchronousTestCase):
         cluster.groups.run(3)
         self.assertEqual(self.frames(self.victim), self.frames(self.leader))
         sent = [frame for *_, frame in cluster.groups.frames]
-        self.assertFalse(any(b"\xa5audit" in frame or frame[0] > frames.SAID for frame in sent))
+        self.assertFalse(any(b"\xa5audit" in frame or frame[0] > frames.BROADCAST for frame in sent))
         copy = Path(self.mktemp())
         copy.write_bytes(b"".join(frames.decode_chunk(each).data for each in sent if each[0] == frames.CHUNK)[12:])
         with closing(sqlite3.connect(copy)) as connection:

@@ -247,9 +247,9 @@ class JoiningTests(Case):
         self.all.restart(1)
         self.away()
         self.all.run(3)
-        self.assertFalse(self.all.orphans[2].any_held)
+        self.assertFalse(self.all.orphans[2].any_stored)
         self.all.restart(3)
-        self.all.until(lambda: self.all.orphans[2].any_held)
+        self.all.until(lambda: self.all.orphans[2].any_stored)
 
 
 class WillTests(Case):

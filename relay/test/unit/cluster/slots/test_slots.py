@@ -62,7 +62,7 @@ class SlotTests(SynchronousTestCase):
         """There are as many groups as voters, and channels of each."""
         slots = self.cluster.nodes[1].slots
         self.assertEqual([each.number for each in slots], [2, 3, 4])
-        self.assertEqual({slots.of("r", f"c{n}").number for n in range(50)}, {2, 3, 4})
+        self.assertEqual({slots.group_for("r", f"c{n}").number for n in range(50)}, {2, 3, 4})
 
     def test_slow_disk_leaves_backlog_in_log(self):
         """A node whose disk does not keep up leaves in its log what is over the limit, and goes on when it does."""
@@ -258,7 +258,7 @@ class FullDiskTests(SynchronousTestCase):
     """One of three nodes has no room."""
 
     def setUp(self) -> None:
-        self.cluster = SlotCluster(self.mktemp(), spread_ticks=40)
+        self.cluster = SlotCluster(self.mktemp(), balance_ticks=40)
         self.addCleanup(self.cluster.close)
 
     def store_full(self, node: int, full: bool = True) -> None:
@@ -309,7 +309,7 @@ class FullDiskTests(SynchronousTestCase):
         full = next(node for node in cluster.nodes if node != leader)
         member = cluster.groups[full]
         member.disk.capacity_bytes = 0
-        while member.groups is not None and not member.groups.turn.blocked:
+        while member.groups is not None and not member.groups.batcher.blocked:
             cluster.publish(leader, "c", bytes(30_000))
         cluster.groups.run(2.1)
         (refused,) = cluster.begin(full, "c", b"no")

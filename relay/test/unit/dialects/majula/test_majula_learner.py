@@ -33,7 +33,7 @@ class LearnerTests(MajulaCase):
             each.send(frames.RAFT_GROUPS, {"node_id": each.node, "raft_groups": ["g"]})
 
         async def pull(message):
-            found = RouterRequester(core.hub).ask(Caller(who="test"), core.router.procedures.pull, message)
+            found = RouterRequester(core.hub).request(Caller(name="test"), core.router.procedures.pull, message)
             return found if isinstance(found, Message) else await found
 
         self.learners = Learners(self.relay.network, core.clock, pull, lambda work, what: Deferred.fromCoroutine(work))
@@ -166,7 +166,7 @@ class LearnerTests(MajulaCase):
         api = MajulaOperations(core.hub, core.router, AdminDispatcher(core.clock), self.fail, lambda: service)
 
         def request(path, group="g"):
-            return Deferred.fromCoroutine(api.execute(path, Caller(who="test"), {"group": group, "key": "a"}))
+            return Deferred.fromCoroutine(api.execute(path, Caller(name="test"), {"group": group, "key": "a"}))
 
         joining = request("join_raft_learner_with_fast_sync")
         self.serve(self.n1, "getStateSnapshot", success=True, snapshot={"last_applied": 1, "state": {"a": 1}})

@@ -250,7 +250,7 @@ class Files(StreamCase):
         self.assertEqual(self.names(), ["there"])
         (self.folder / ".relay-1.part").touch()
         assert self.relay.home.folder is not None
-        self.relay.home.folder.tidy()
+        self.relay.home.folder.prepare()
         self.assertEqual(self.names(), ["there"])
 
     def test_unsafe_paths_are_refused(self) -> None:
